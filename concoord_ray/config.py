@@ -109,14 +109,17 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     slow_method_s: float = 0.1
 
     # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
-    #: The maximum size of a message. Arguments and results must be slightly smaller; see FrameTooLarge and
-    #: ResultTooLarge.
+    #: The maximum size of a message. Arguments must be slightly smaller; see FrameTooLarge. A larger result is
+    #: sent in pieces.
     max_frame_bytes: int = 64 << 20
     #: The maximum number of unfinished calls of one process. Calls that can wait, such as ``acquire``, and all other
     #: calls are counted separately.
     max_calls_per_process: int = 100_000
     #: The maximum total size of the arguments of one process's unfinished calls, counted separately in the same way.
     max_bytes_per_process: int = 256 << 20
+    #: The maximum number of a process's ``.remote()`` calls that wait, as for a lock or an argument. Each takes about
+    #: 100 kB on the process's node. ``.aio()`` calls do not count.
+    max_waiting_refs_per_process: int = 16_000
     #: The maximum number of clients and gateways that one member serves.
     max_client_connections: int = 20_000
     #: The maximum number of commands, and of reads, that the leader has accepted but not yet executed.

@@ -27,6 +27,7 @@ blocked thread sends its call and reads the reply itself.
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import time
 from collections.abc import Callable
@@ -54,6 +55,7 @@ from concoord_ray.client.loss_errors import (
 )
 from concoord_ray.client.pacing import Mark
 from concoord_ray.client.pending_call import (
+    ACQUIRES,
     ANSWERED,
     AWAITS_LOSS,
     CANCELLING,
@@ -70,6 +72,7 @@ from concoord_ray.client.pending_call import (
 )
 from concoord_ray.client.request_retries import CallOutcome, Failed, Key
 from concoord_ray.client.session import ClientSessions
+from concoord_ray.client.unreadable_items import READ_WITHIN_S
 from concoord_ray.errors import (
     CallCancelled,
     ConcoordError,
@@ -99,6 +102,7 @@ from concoord_ray.protocol.commands import (
     HandleRef,
     Keep,
     Keeping,
+    Outcome,
     ReadResult,
     SetLease,
     decode_refusal,
@@ -352,6 +356,8 @@ class CallTracker(LeaderConnection):
             self.answer_count += 1
         if call.flags & PARKS and call.outcome is None:  # Only a call that may park can carry a grant.
             call.state = ANSWERED
+            if call.is_pipelined and reply.outcome is Outcome.VALUE and call.flags & ACQUIRES:
+                call.readable_until_s = time.monotonic() + READ_WITHIN_S
             self._answered[call] = None
         else:
             self._acknowledge(call)
@@ -668,14 +674,30 @@ class CallTracker(LeaderConnection):
             if call.state is NEW or call.state is QUEUED:  # The fast path built the entry, but may not have sent it.
                 self.requests.save_acks(entry)
 
-    def acknowledge_received(self, run_finalizers: Callable[[], None]) -> None:
-        """Acknowledge the replies that their callers have received."""
-        received = [call for call in self._answered.copy() if call.is_received]
+    def acknowledge_received(self, run_finalizers: Callable[[], None], now_s: float = math.inf) -> None:
+        """Acknowledge the replies that their callers have received. With ``now_s``, allow for their refs' readers."""
+        received = [
+            call
+            for call in self._answered.copy()
+            if call.is_received and not call.is_gathered and call.readable_until_s <= now_s
+        ]
         run_finalizers()  # Finalizers may cancel some of these calls.
         for call in received:
-            if call.state is ANSWERED:
-                del self._answered[call]
+            if call.state is ANSWERED and self._take_answered(call):
                 self._acknowledge(call)
+
+    def take_unacknowledged(self, is_payload: Callable[[bytes], bool]) -> PendingCall | None:
+        """Return an acquire with such a result, for the caller to cancel. It is no longer acknowledged. Thread-safe."""
+        for call in self._answered.copy():
+            reply = call.outcome
+            is_match = call.flags & ACQUIRES and isinstance(reply, Reply) and is_payload(reply.payload)
+            if is_match and self._take_answered(call):
+                return call
+        return None
+
+    def _take_answered(self, call: PendingCall) -> bool:
+        """Remove a call from ``_answered`` in one atomic step. Return False if another thread was faster."""
+        return self._answered.pop(call, False) is None
 
     def _acknowledge(self, call: PendingCall) -> None:
         """Mark a call ``DONE``, and let the ensemble evict its cached reply."""
@@ -826,7 +848,7 @@ class CallTracker(LeaderConnection):
     @override
     def tick(self, now_s: float) -> None:
         """Run the periodic work: acknowledgements, timeouts, ended tasks, retries, keepalives and gateway updates."""
-        self.acknowledge_received(self._on_tick)
+        self.acknowledge_received(self._on_tick, now_s)
         self.timeouts.tick(now_s)
         self._end_tasks()  # Have the locks of finished Ray tasks released.
         self._drop_unused_refs()

@@ -19,6 +19,7 @@ from typing import Any
 
 from concoord_ray import errors
 from concoord_ray.client.request_retries import CallOutcome
+from concoord_ray.client.unreadable_items import give_back
 from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -193,7 +194,11 @@ def _decoded(result: Result, token: object) -> Any:
     if token is not None:  # The token keeps the result's unnamed objects alive, so the new handles get it.
         new_handle = partial(new_handle, token=token)
     if result.outcome == Outcome.VALUE:
-        return _unpickled(result.payload, new_handle)
+        try:
+            return _unpickled(result.payload, new_handle)
+        except errors.UnreadableValue as error:
+            give_back(error, result.payload.__eq__)
+            raise
     from concoord_ray.runtime.pickling.values.exceptions import as_cause  # noqa: PLC0415
 
     # Ray raises this cause from ``ray.get``. If Ray could not handle the error's class, ``as_cause`` wraps the error.

@@ -33,14 +33,16 @@ from typing import Any, cast
 from msgspec.structs import replace
 from typing_extensions import override
 
+from concoord_ray.client import unreadable_items
 from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.calls import is_result
 from concoord_ray.client.fast_path import FastPath, in_background
-from concoord_ray.client.in_flight_limit import AdmissionQueue, Window
+from concoord_ray.client.gathered_calls import find_gather
+from concoord_ray.client.in_flight_limit import AdmissionQueue, RefLimit, Window
 from concoord_ray.client.pacing import Mark, Pacer
-from concoord_ray.client.pending_call import NO_RESULT, PARKS, REGAINS_LOCK, RELEASES, PendingCall
+from concoord_ray.client.pending_call import ACQUIRES, NO_RESULT, PARKS, REGAINS_LOCK, RELEASES, PendingCall
 from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.client.sleep_and_wake import HOLD_CPU_S, PausingTimeout, Sleeper
@@ -169,6 +171,7 @@ class Client:
             flag: Window(boot.config, admission_queue, self.tracker.is_handing_over, is_for_parking=bool(flag))
             for flag in (0, PARKS)
         }
+        self.ref_limit = RefLimit(boot.config, self.tracker.gateway.calls, self.tracker.is_handing_over)
         self.pacer = Pacer(self._enqueue_mark)
         self.tracker.show_output = self._show_output
         self._printer = Printer()
@@ -189,6 +192,7 @@ class Client:
         self._logs = LoopLogs()
         self.pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name=f"concoord-{boot.name}", daemon=True)
+        unreadable_items.clients.add(self)
 
     def send_output_to(self, write: Callable[[bytes], None], log_level: int) -> None:
         """Before ``start``, set the sink for methods' printed output, and the minimum level of their log records."""
@@ -260,6 +264,13 @@ class Client:
         """Cancel a call whose caller was cancelled or interrupted. A release is not cancelled, but still executed."""
         if not call.needs_no_cancel:
             self.on_loop(self.tracker.cancel, call)
+
+    def revoke(self, is_payload: Callable[[bytes], bool]) -> bool:
+        """Cancel an unacknowledged acquire whose result matches. Return False if there is none."""
+        call = None if self.is_closed else self.tracker.take_unacknowledged(is_payload)
+        if call is not None:
+            self.on_loop(self.tracker.cancel, call)
+        return call is not None
 
     def run(self, call: PendingCall) -> None:
         """Start a call, and block until it has ended. A caller that is interrupted has to ``cancel`` it."""
@@ -371,12 +382,21 @@ class Client:
             ended = call.awaitable()
             (begin or self.begin)(call)
             await (self._await_with_lock(call, ended) if call.flags & REGAINS_LOCK else ended)
+            if call.flags & ACQUIRES and is_result(call.outcome) and (gather := find_gather()) is not None:
+                call.is_gathered = True
+                gather.on_end(partial(self._on_gather_end, call))
             return call.result()
         except BaseException:
             self.cancel(call)
             raise
         finally:
             window.leave(call)
+
+    def _on_gather_end(self, call: PendingCall, is_returned: bool) -> None:  # noqa: FBT001
+        if is_returned or call.flags & REGAINS_LOCK:  # The caller of a condition's wait holds the lock in any case.
+            call.is_gathered = False
+        else:
+            self.cancel(call)
 
     async def _await_with_lock(self, wait_call: PendingCall, ended: asyncio.Future[None]) -> None:
         """Await a ``Condition.wait`` call. If cancelled, reacquire the lock before raising, as asyncio does."""

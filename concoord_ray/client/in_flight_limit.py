@@ -1,4 +1,4 @@
-"""Backpressure on a process's non-blocking calls: ``max_calls_per_process`` and ``max_bytes_per_process``.
+"""Backpressure on a process's non-blocking calls: their number, their bytes, and their unresolved refs.
 
 A client has two *windows* of calls in flight: one for calls that may *park* (wait in the ensemble, as for a lock), and
 one for all other calls. So calls that wait for a lock cannot shut out the call that would free it. A full window is
@@ -13,11 +13,11 @@ import contextlib
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from weakref import WeakValueDictionary
 
 from concoord_ray.client.pending_call import RELEASES, PendingCall
-from concoord_ray.client.sleep_and_wake import Sleeper
+from concoord_ray.client.sleep_and_wake import PausingTimeout, Sleeper
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
@@ -201,3 +201,32 @@ class Window:
             f"one was not sent: await some of them first, or raise max_calls_per_process or max_bytes_per_process "
             f"with concoord.restart(ENSEMBLE, ...), and start this process again."
         )
+
+
+class RefLimit:
+    """``max_waiting_refs_per_process``: each unresolved ref of a gateway is a Ray task, and takes about 100 kB."""
+
+    def __init__(self, config: Config, refs: Sized, is_handing_over: Callable[[], bool]) -> None:
+        """``refs`` are the process's unresolved refs."""
+        self._config = config
+        self._refs = refs
+        self._is_handing_over = is_handing_over
+        #: Whether the last call was refused. Further calls are then refused at once, until a ref has resolved.
+        self._is_stuck = False
+
+    def wait(self, call: PendingCall, may_block: Callable[[], bool]) -> None:
+        """Block until a call that may wait for long can get a ref. Raises Overloaded if no ref resolves in time."""
+        limit = self._config.max_waiting_refs_per_process
+        if len(self._refs) >= limit and not call.flags & RELEASES:
+            timeout = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over)
+            sleeper = Sleeper()
+            while len(self._refs) >= limit:
+                if self._is_stuck or not may_block() or timeout.is_over():
+                    self._is_stuck = True
+                    raise Overloaded(
+                        f"{limit:,} refs of this process wait for their calls, and each takes about 100 kB. This call "
+                        f"was not sent. Use .aio(), which needs no ref, or raise max_waiting_refs_per_process with "
+                        f"concoord.restart(ENSEMBLE, ...), and start this process again."
+                    )
+                sleeper.sleep(_POLL_S)
+        self._is_stuck = False

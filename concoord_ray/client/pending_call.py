@@ -8,12 +8,13 @@ acquires, and a *release* is a call that releases a grant. A call's *site* is th
 from __future__ import annotations
 
 import asyncio
+import operator
 import sys
 import time
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -23,7 +24,8 @@ from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.request_retries import CallOutcome, Failed, RequestSender
 from concoord_ray.client.sleep_and_wake import Sleeper, waker_of
-from concoord_ray.errors import ConcoordError
+from concoord_ray.client.unreadable_items import give_back
+from concoord_ray.errors import ConcoordError, UnreadableValue
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -34,6 +36,7 @@ from concoord_ray.protocol.commands import (
     Entry,
     MethodFlag,
     ObjectInfo,
+    Outcome,
     encode_plain,
 )
 
@@ -116,6 +119,10 @@ class PendingCall:
     on_end: Callable[[PendingCall], object] | None = None
     #: Whether the caller has received the result, and with it any grant.
     is_received = False
+    #: Whether the result lies in an unfinished ``asyncio.gather``, which may yet discard it (``gathered_calls``).
+    is_gathered = False
+    #: Until this time, a reader of the call's ref may yet find its item unreadable (``unreadable_items``).
+    readable_until_s = 0.0
     #: Whether to skip the ``Cancel``, because the caller got an error or because the grant must not be revoked.
     needs_no_cancel = False
     #: The caller's timeout, the time at which it ends by ``time.monotonic``, and the timer that is set for that time.
@@ -189,6 +196,14 @@ class PendingCall:
         """The thread or task that has made the call, as ``current_owner`` names it. Only set with ``about``."""
         return self.command.owner if type(self.command) is Call else self._caller
 
+    @property
+    def discards_item(self) -> bool:
+        """Whether this is like ``get_nowait``, whose item stays removed even if nobody reads the call's ref."""
+        if self.wait_s != 0 or self.about is None:
+            return False
+        about = self.about.about  # A container with ``with`` blocks, like a ``WorkQueue``, only lends its items.
+        return bool(about.stores) and not about.in_caller
+
     def may_have_run(self, requests: RequestSender) -> bool:
         """Return whether a leader may have executed the call, as sent by the fast path or by ``requests``."""
         entry = self.entry
@@ -259,7 +274,9 @@ class PendingCall:
             raise RuntimeError("the call has not ended")
         try:
             result = unpack(self.outcome)
-        except Exception:
+        except Exception as error:
+            if isinstance(error, UnreadableValue) and getattr(self.outcome, "outcome", None) is Outcome.VALUE:
+                give_back(error, partial(operator.is_, cast("Reply", self.outcome).payload))
             self.needs_no_cancel = self.is_received = True  # This is the call's outcome, not an interruption.
             raise
         self.is_received = True

@@ -21,6 +21,7 @@ from unittest import mock
 import ray
 from typing_extensions import override
 
+from concoord_ray.client.calls import is_result, unpack
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.request_retries import Failed
@@ -65,6 +66,12 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         awaited = asyncio.wrap_future(self._pinned_future())
         self.clock.on_wait(lambda: call.outcome is not None or awaited.done())
         yield from awaited.__await__()
+        return self.copy_of_result()
+
+    def read(self) -> Any:
+        """Return the value of a resolved ref, or raise its error, as ``ray.get`` does."""
+        if not is_result(self._published.outcome):
+            self._future.result()
         return self.copy_of_result()
 
     def future(self) -> Future[Any]:
@@ -127,7 +134,7 @@ class LocalAwaitedRef(CancellableAwait, LocalRef):
     def _await_result(self) -> Generator[Any, None, Any]:
         call = self._call
         self.clock.on_wait(lambda: call.outcome is not None)
-        if not (yield from self._result.wait()):
+        if not (yield from self._result.wait(self._on_gather_end)):
             return (yield from LocalRef.__await__(self))
         result = call.result()
         if result is False:  # The task may be polling, so yield to the event loop to let the holder run.
@@ -145,12 +152,15 @@ def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], Non
 
     Decoding the result runs user code, which must not block the client's loop. So the loop hands it to another thread.
     """
+    outcome = call.outcome
+    assert outcome is not None
 
     def resolve() -> None:
         try:
-            future.set_result(call.result())
+            future.set_result(unpack(outcome))  # Not ``call.result``: only a reader gives an unreadable item back.
         except BaseException as error:  # Whatever the method raised goes to the ref's readers.
             future.set_exception(_as_ray_raises(error, call))
+        call.is_received = True
         finished()
 
     if client.is_on_loop:
@@ -225,8 +235,7 @@ def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_err
 
 
 def _value_of(ref: Any, future: Future[Any]) -> Any:
-    value = future.result()  # This raises the ref's error.
-    return ref.copy_of_result() if isinstance(ref, LocalRef) else value
+    return ref.read() if isinstance(ref, LocalRef) else future.result()
 
 
 def _get(original: Callable[..., Any], object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from concoord_ray.client import in_flight_limit
-from concoord_ray.client.in_flight_limit import AdmissionQueue, Window
+from concoord_ray.client.in_flight_limit import AdmissionQueue, RefLimit, Window
 from concoord_ray.client.pending_call import NO_RESULT, RELEASES, PendingCall
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
@@ -131,3 +131,13 @@ async def test_a_waiting_coroutine_holds_up_its_own_caller_but_no_consumer() -> 
     window.leave(large)
     await asyncio.wait_for(asyncio.gather(*waiting), PATIENCE_S)
     assert not window.admission_queue.callers
+
+
+def test_a_call_is_refused_while_too_many_refs_wait() -> None:
+    refs = [1, 2]
+    limit = RefLimit(Config(max_waiting_refs_per_process=2, quorum_timeout_s=0.05), refs, lambda: False)
+    with pytest.raises(Overloaded, match="max_waiting_refs_per_process"):
+        limit.wait(call_of(), lambda: True)
+    limit.wait(call_of(flags=RELEASES), lambda: True)
+    refs.pop()
+    limit.wait(call_of(), lambda: True)

@@ -11,6 +11,7 @@ ref's value) only when no await remains that could be cancelled:
 - If no asyncio task awaits the ref when the reply arrives, or is about to, the result is published at once.
 - Otherwise it is published when one of the awaiting tasks has woken up and consumed it.
 - If an awaiting task is cancelled before that, the call is cancelled, and every reader gets TaskCancelledError.
+- A ``gather`` of such refs consumes their results only when it returns. If it fails instead, the calls are cancelled.
 
 This wait has no timeout: a blocked event loop may have a cancellation pending, and would then lose the item. The cost
 is that a loop deadlocks, with a warning, if it blocks in ``ray.get`` on a ref that one of its tasks awaits.
@@ -25,6 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 import time
 import weakref
 from abc import abstractmethod
@@ -35,8 +37,10 @@ from typing import Any
 import ray
 from typing_extensions import override
 
+from concoord_ray.client.caller_names import current_task
 from concoord_ray.client.calls import is_result
 from concoord_ray.client.client_thread import Client
+from concoord_ray.client.gathered_calls import find_gather
 from concoord_ray.client.pending_call import ACQUIRES, PendingCall
 from concoord_ray.client.sleep_and_wake import waker_of
 from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
@@ -54,9 +58,9 @@ _RETURNED_WITHIN_S = 3.0
 #: A ref created on an event loop is not published for this long, to give the calling code time to await it.
 _NEW_FOR_S = 0.002
 _CANCELLED = (
-    "An await of this ref was cancelled, as by asyncio.wait_for, and that has cancelled its call. To await the ref "
-    "again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds). The call then goes on, so what it "
-    "takes is lost unless you do read the ref."
+    "An await of this ref was cancelled, as by asyncio.wait_for or a failed gather, and that has cancelled its call. "
+    "To await the ref again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds). The call then goes "
+    "on, so what it takes is lost unless you do read the ref."
 )
 _NOT_CONSUMED = (
     "The result of %s.remote() has waited for %g s, because the event loop that awaits it is blocked or stopped. "
@@ -87,6 +91,37 @@ class _Decision:
         return self._answers.setdefault(None, answer)
 
 
+class _Grace:
+    """The grace period of the refs that one step of an event loop creates, in which that step may yet await them.
+
+    They share it, since ``gather(a.acquire.remote(), b.acquire.remote())`` awaits nothing until both calls are made.
+    """
+
+    #: When it ends, by ``time.monotonic``.
+    until_s = 0.0
+
+
+class _Step(threading.local):
+    grace: _Grace | None = None
+
+
+_step = _Step()
+
+
+def extend_grace() -> _Grace:
+    """Extend the grace period of this step's refs until a new ref is returned. It is empty outside of event loops."""
+    loop = asyncio._get_running_loop()
+    if loop is None:
+        return _Grace()
+    now_s = time.monotonic()
+    grace = _step.grace
+    if grace is None or grace.until_s < now_s:
+        grace = _step.grace = _Grace()
+        loop.call_soon(setattr, _step, "grace", None)
+    grace.until_s = now_s + _RETURNED_WITHIN_S
+    return grace
+
+
 class AwaitedResult:
     """Delivers one call's result first to the asyncio tasks that await its ref, and then publishes it to the ref."""
 
@@ -103,8 +138,7 @@ class AwaitedResult:
         self._wakers: list[Callable[[PendingCall], None]] = []
         #: Whether asyncio has just been given the ref, so that a task is about to await it.
         self._is_expected = False
-        #: Until this ``time.monotonic`` deadline, the code that made the call may be about to await the ref.
-        self._is_new_until_s = 0.0 if asyncio._get_running_loop() is None else time.monotonic() + _RETURNED_WITHIN_S
+        self._grace = extend_grace()
         #: While publication is deferred: the timer for the next check, or for the warning.
         self._timer: asyncio.TimerHandle | None = None
 
@@ -116,21 +150,24 @@ class AwaitedResult:
 
     def mark_returned(self) -> None:
         """Record that ``.remote()`` is about to return the ref, which starts the grace period for awaiting it."""
-        self._is_new_until_s = min(self._is_new_until_s, time.monotonic() + _NEW_FOR_S)
+        self._grace.until_s = min(self._grace.until_s, time.monotonic() + _NEW_FOR_S)
 
     def expect_await(self) -> None:
         """Defer publication for an asyncio task that has been created for the ref, but has not started yet."""
         loop = asyncio._get_running_loop()
         if loop is not None and self.published.outcome is None:
             self._is_expected = True
+            if self._is_new:  # A ``gather`` goes on to the step's other refs.
+                self._grace.until_s = time.monotonic() + _NEW_FOR_S
             # The task starts in the loop's next iteration. If none does, the ref was only inspected.
             loop.call_soon(loop.call_soon, self._stop_expecting)
 
-    def wait(self) -> Generator[Any, None, bool]:
+    def wait(self, on_gather_end: Callable[[bool], None]) -> Generator[Any, None, bool]:
         """Await the call's completion, as the body of a ref's ``__await__``.
 
         Return True if this task may consume the result directly, and False if it must read an error from the ref.
-        Waking up with a grant commits to publishing it, unless another task's await was cancelled first.
+        Waking up with a grant commits to publishing it, unless another task's await was cancelled first. In a
+        ``gather``, that decision is left to ``on_gather_end``.
         """
         call = self.call
         loop = asyncio.get_running_loop()
@@ -146,7 +183,7 @@ class AwaitedResult:
                 yield
         except asyncio.CancelledError:
             # Decide before unregistering the waker. Otherwise a reply that arrived in between would be published.
-            if call.flags & ACQUIRES:
+            if call.flags & ACQUIRES and not call.is_gathered:
                 self._is_published.propose(answer=False)
             self._wakers.remove(wake)
             raise
@@ -154,13 +191,49 @@ class AwaitedResult:
             self._wakers.remove(wake)
             self._retry_publish()
             raise
+        has_grant = call.flags & ACQUIRES and is_result(call.outcome)
+        is_gathered = has_grant and self._hold_for_gather(on_gather_end)
         self._wakers.remove(wake)
-        if not is_result(call.outcome) or not call.flags & ACQUIRES:
+        if is_gathered or not has_grant:
             return is_result(call.outcome)
+        return self.consume()
+
+    def _hold_for_gather(self, on_gather_end: Callable[[bool], None]) -> bool:
+        """Defer publication until the ``gather`` that reads this result has ended. Return False if there is none."""
+        call = self.call
+        # A user's method may have no grant to undo. Its result would then be lost, although the ref could keep it.
+        if call.is_gathered or call.about is None or call.about.about.module:
+            return False
+        gather = find_gather()
+        if gather is None:
+            return False
+        # Any other child of the ``gather`` could depend on this ref's value, as a task does that is passed the ref.
+        if self._is_published.is_made or not all(issubclass(kind, CancellableAwait) for kind in gather.coroutine_types):
+            if self._is_published.propose(answer=True):
+                gather.on_end(self._warn_if_discarded)
+            return False
+        call.is_gathered = self._is_consumed.propose(answer=True)  # False if a Ray error has resolved the ref.
+        if call.is_gathered:
+            gather.on_end(on_gather_end)
+        return call.is_gathered
+
+    def _warn_if_discarded(self, is_returned: bool) -> None:  # noqa: FBT001
+        if not is_returned:
+            logger.warning(_TOO_LATE_TO_UNDO, self._method)
+
+    def consume(self) -> bool:
+        """Commit to the grant, and have it published. Return False if the call was cancelled first."""
         if not self._is_published.propose(answer=True):  # The first proposal wins, and is returned.
             return False
         self._retry_publish()
         return self._is_consumed.propose(answer=True)  # False if a Ray error has resolved the ref meanwhile.
+
+    def give_up_gather(self) -> bool:
+        """Handle a ``gather`` that has discarded the result. Return whether the grant can be undone."""
+        is_unpublished = not self._is_published.propose(answer=False)
+        self.call.is_received = not is_unpublished  # First, or the reply could be acknowledged before the ``Cancel``.
+        self.call.is_gathered = False
+        return is_unpublished
 
     def share(self) -> bool:
         """Commit to publishing, since a reader is about to see the result. Return False if already cancelled."""
@@ -175,7 +248,7 @@ class AwaitedResult:
         # Imported lazily, to keep a process's first call fast.
         from concoord_ray.runtime.pickling.values.exceptions import encode_exception  # noqa: PLC0415
 
-        if not self.call.flags & ACQUIRES:
+        if not self.call.flags & ACQUIRES or self.call.is_gathered:  # A ``gather`` may be about to return the grant.
             return False
         if not self._is_published.propose(answer=False):  # The first proposal wins, so this means not published.
             self._client.cancel(self.call)
@@ -194,17 +267,22 @@ class AwaitedResult:
             self._client.cancel(self.call)
 
     @property
+    def is_decided(self) -> bool:
+        """Whether the result is certain to be published, or certain not to be."""
+        return self._is_published.is_made
+
+    @property
     def _method(self) -> str:
         return getattr(self.call.command, "method", "a call")
 
     @property
     def _is_new(self) -> bool:
-        return time.monotonic() < self._is_new_until_s
+        return time.monotonic() < self._grace.until_s
 
     @property
     def _is_awaited(self) -> bool:
         """Read this after ``_is_new``: another thread moves the ref from new to expected to awaited, in that order."""
-        return self._is_expected or bool(self._wakers)
+        return self._is_expected or bool(self._wakers) or self.call.is_gathered
 
     def _stop_expecting(self) -> None:
         self._is_expected = False
@@ -235,7 +313,7 @@ class AwaitedResult:
             self._publish()
 
     def _warn_if_held(self) -> None:
-        if not self._is_published.is_made:
+        if not self._is_published.is_made and not self.call.is_gathered:
             logger.warning(_NOT_CONSUMED, self._method, _WARN_AFTER_S)
 
     def _publish(self) -> None:
@@ -275,6 +353,16 @@ class CancellableAwait:
     def _cancel_await(self) -> None:
         self._result.cancel_await()
 
+    def _on_gather_end(self, is_returned: bool) -> None:  # noqa: FBT001
+        if is_returned:
+            self._consume()
+            self._result.call.is_gathered = False
+        elif self._result.give_up_gather():
+            self._cancel_await()
+
+    def _consume(self) -> None:
+        self._result.consume()
+
     def __await__(self) -> Generator[Any, None, Any]:
         try:
             return (yield from self._await_result())
@@ -289,7 +377,7 @@ class CancellableAwait:
 
     def send(self, value: None) -> Any:
         """Advance the current task's await by one step."""
-        task = asyncio.current_task()
+        task = current_task()
         steps = self._awaits.pop(task, None) or self.__await__()
         awaited = steps.send(value)
         self._awaits[task] = steps
@@ -297,7 +385,7 @@ class CancellableAwait:
 
     def throw(self, error: Any, *_: object) -> Any:
         """Raise an exception in the current task's await, which may not have started. The await is never resumed."""
-        steps = self._awaits.pop(asyncio.current_task(), None)
+        steps = self._awaits.pop(current_task(), None)
         if steps is not None:
             return steps.throw(error)
         if isinstance(error, asyncio.CancelledError):
@@ -320,7 +408,7 @@ class AwaitedRef(CancellableAwait, RefAlias):
 
     @override
     def _await_result(self) -> Generator[Any, None, Any]:
-        may_consume = yield from self._result.wait()
+        may_consume = yield from self._result.wait(self._on_gather_end)
         return self._result.call.result() if may_consume else (yield from self.original.__await__())
 
     @override
@@ -334,7 +422,7 @@ class AwaitedRef(CancellableAwait, RefAlias):
         A recursive ``ray.cancel`` that came before this ref existed has missed the call, and the task may never await
         the ref itself.
         """
-        task: Any = asyncio.current_task()
+        task: Any = current_task()
         if task is not None:
             count = task.cancelling()
             task.get_loop().call_soon(lambda: task.cancelling() > count and self._cancel_await())
@@ -365,7 +453,8 @@ class GrantRef(AwaitedRef):
     which in a worker can stop without notice. ``ray.cancel`` does nothing, since the call has succeeded.
 
     Dropping the ref before it is published releases the grant, like dropping a gateway's ref before the reply. But the
-    grant stays if a later call got its reply before the drop, since the caller may then rely on the grant.
+    grant stays if a later call got its reply before the drop, since the caller may then rely on the grant. The item of
+    a ``get_nowait`` stays removed too.
     """
 
     __slots__ = ("__weakref__", "_status_reply", "_taskless_refs")
@@ -383,7 +472,7 @@ class GrantRef(AwaitedRef):
         def dropped() -> None:
             # A later call's reply may have shown the caller that it holds the grant. The grant must then stay.
             nonlocal may_be_relied_on
-            may_be_relied_on = client.tracker.answer_count != answer_count
+            may_be_relied_on = call.discards_item or client.tracker.answer_count != answer_count
 
         def publish(published: PendingCall) -> None:
             if published.outcome is not call.outcome or call.is_received:  # Cancelled, or already delivered.
@@ -412,9 +501,17 @@ class GrantRef(AwaitedRef):
 
     @override
     def _await_result(self) -> Generator[Any, None, Any]:
-        may_consume = yield from self._result.wait()
-        ready = self.shared()
-        return self._result.call.result() if may_consume else (yield from ready.__await__())
+        may_consume = yield from self._result.wait(self._on_gather_end)
+        if not may_consume:
+            return (yield from self.shared().__await__())
+        if self._result.is_decided:  # Otherwise a ``gather`` holds the result.
+            self.shared()
+        return self._result.call.result()
+
+    @override
+    def _consume(self) -> None:
+        super()._consume()
+        self.shared()
 
     @override
     def _cancel_await(self) -> None:

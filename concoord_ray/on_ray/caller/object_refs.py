@@ -49,6 +49,7 @@ from concoord_ray.on_ray.caller.awaited_refs import (
     AwaitedResult,
     CancellableAwait,
     GrantRef,
+    extend_grace,
 )
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.caller.gateway_refs import Resolved, new_ref
@@ -106,6 +107,8 @@ def start_for_ref(
     connection.check_has_ray()
     client.check_open()
     window.wait(call, client.may_block)
+    if call.flags & PARKS or arguments is not None:  # Other calls end soon, and may be what the waiting calls need.
+        client.ref_limit.wait(call, client.may_block)
     span = call.start_span()  # A tracing span, or None.
     try:
         window.enter(call)
@@ -168,6 +171,8 @@ def _start_on_loop(
     """
     budget = connection.loop_budget
     method = _method_of(call)
+    if call.flags & _ACQUIRES:
+        extend_grace()  # The earlier refs of a ``gather`` must not be published while this call waits.
     if budget.may_wait(method):
         began_s = time.perf_counter()
         has_result = connection.client.try_fast_path(call, _WAIT_FOR_REPLY_S) and _is_simple(call)
@@ -312,7 +317,8 @@ def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Call
     The subclass ``AwaitedRef`` detects a cancelled await. A release uses it only because it is faster to await.
     """
     client = connection.client
-    drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _ACQUIRES else None
+    needs_reader = call.flags & _ACQUIRES and not call.discards_item
+    drop = partial(client.on_loop, client.tracker.drop, call) if needs_reader else None
     # ``AwaitedRef`` does not work with Ray Client, whose refs have another class and get their ids only later.
     if not call.flags & (_ACQUIRES | RELEASES) or connection.relay is not None:
         return _plain_gateway_ref(connection, call, finished, drop)

@@ -40,6 +40,8 @@ def start_for_refs(
     client.check_open()
     window = client.windows[call.flags & PARKS]  # Limits calls in flight. Calls that may block have their own window.
     window.wait(call, client.may_block)  # Backpressure.
+    if call.flags & PARKS or arguments is not None:
+        client.ref_limit.wait(call, client.may_block)
     parts = _SplitCall(connection, call, handles, count)
     try:
         window.enter(call)

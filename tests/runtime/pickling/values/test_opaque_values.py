@@ -227,6 +227,9 @@ def test_one_bad_value_does_not_lose_the_others(library: Any) -> None:
     library.is_broken = True
     with pytest.raises(concoord.UnreadableValue, match="no thing is -1") as raised:
         queue.get_many(3)
+    assert (raised.value.result, queue.qsize()) == (None, 3)
+    with pytest.raises(concoord.UnreadableValue, match="no thing is -1") as raised:
+        table.values()
     assert raised.value.result[::2] == things[::2]
     assert isinstance(raised.value.result[1], concoord.UnreadableValue)
     first, bad, last = (next(changes) for _ in things)
