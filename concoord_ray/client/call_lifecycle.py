@@ -193,6 +193,8 @@ class CallTracker(LeaderConnection):
         self._cancelling: dict[Key, PendingCall] = {}
         #: When ``_retry_queued`` runs next.
         self._retry_at_s = 0.0
+        #: When a call that was retried for overload has last been executed. The others may then keep trying.
+        self._retry_succeeded_at_s = -math.inf
         self.requests.on_new_leader = self._renumber_reads  # So that a previous leader's late replies are ignored.
 
     # Steps that callers hand to the loop.
@@ -559,6 +561,8 @@ class CallTracker(LeaderConnection):
                 self._order.remove(call)
             else:
                 self._order.executed(call)  # This also marks all earlier writes as applied.
+        if call.retry_until_s is not None:
+            self._retry_succeeded_at_s = time.monotonic()
         if type(call.command) is SetLease:  # A longer lease may be relied on only once the log has confirmed it.
             self.sessions.lease_confirmed(call.command.ttl_ns / 1e9)
         self.answered(call, reply)
@@ -627,7 +631,7 @@ class CallTracker(LeaderConnection):
         if call.is_pipelined:
             return False
         call.retry_until_s = call.retry_until_s or time.monotonic() + self._config.quorum_timeout_s
-        return time.monotonic() < call.retry_until_s
+        return time.monotonic() < max(call.retry_until_s, self._retry_succeeded_at_s + self._config.quorum_timeout_s)
 
     def _requeue(self, call: PendingCall) -> None:
         """Requeue a call that has had no effect, ahead of the calls that were made after it. It will get a new seq."""
