@@ -100,7 +100,8 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     ``queue.Queue``, ``len(queue)`` is not supported and ``bool(queue)`` is always True, so use ``qsize`` and ``empty``.
 
     Args:
-        maxsize: The maximum number of items. Zero or less means no limit.
+        maxsize: The maximum number of items. Zero or less means no limit. If a process exits while its
+            ``put.remote()`` waits for room, the item is added beyond this limit.
 
     Examples:
         ```python
@@ -302,6 +303,14 @@ class Queue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
     @override
     def _gone(self, waiter: Waiter) -> None:
         self._serve()
+
+    @override
+    def _complete_for_exited(self, waiter: Waiter) -> None:
+        """Add the items of a waiting put beyond ``maxsize``. They take no more memory than they did while waiting."""
+        if waiter.queue is self._putters:
+            self._putters.remove(waiter)
+            self._admit(waiter)
+            self._serve()
 
     @override
     def _is_as_new(self, new: Any) -> bool:

@@ -812,6 +812,14 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         self._serve()
 
     @override
+    def _complete_for_exited(self, waiter: Waiter) -> None:
+        """Add the items of a waiting put beyond ``maxsize``, as ``Queue`` does."""
+        if waiter.queue is self._putters:
+            self._putters.remove(waiter)
+            self._putters.wake(waiter, self._put(waiter, _arguments_of(waiter)))
+            self._serve()
+
+    @override
     def _undo_grant(self, grant: Any) -> None:
         if isinstance(grant, _PutWork):
             self._undo_put(grant)

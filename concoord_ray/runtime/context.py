@@ -389,6 +389,12 @@ class Primitive:
         """End a wait whose caller must reacquire its lock first. Return False if the call can simply be cancelled."""
         return False
 
+    def _complete_for_exited(self, waiter: Waiter) -> None:
+        """Complete a call that would otherwise lose data, since its process has exited without waiting for it.
+
+        The waiter is still in its queue. If it stays there, it is withdrawn next.
+        """
+
     def _abandoned(self, waiter: Waiter) -> None:
         """Handle a waiter that left the queue because its session ended."""
         self._gone(waiter)
