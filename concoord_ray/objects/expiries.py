@@ -5,6 +5,11 @@ holder's grant. To prevent that, an expired grant is remembered until its holder
 holder's *scope* (its process or Ray task) has ended. ``grant_selection`` decides whether a release is for such a grant.
 A grant that ``force_release`` has revoked counts as expired too.
 
+Another process may be the one that releases, and its plain ``release()`` names no grant. So an expired grant that no
+block or ``Grant`` identifies is also *overdue*: the next release that selects no grant is refused as its late
+release. That release may really be meant for a live grant, if the overdue grant's worker has crashed. The live grant
+then expires too. It is *spared* from becoming overdue, or one crash would have every later release refused.
+
 A *detached* grant outlives its caller, so its scope never ends and its release may never come. Its tombstone therefore
 does not keep an otherwise unused lock of a family (a keyed collection) alive. The tombstone only tells the ``Grant``
 object that its release is late. Without the tombstone, that release frees nothing either.
@@ -29,7 +34,14 @@ from concoord_ray.runtime.context import Alarm, Primitive, current
 #: The maximum number of expired grants that are remembered per scope; beyond it the oldest is evicted. Without a limit,
 #: the records of a holder that never calls ``release`` would accumulate.
 _MAX_EXPIRED = 10_000
+#: The rules version from which expired grants are overdue.
+_RECORDS_OVERDUE = 14
 
+_MAY_BE_LATE = (
+    "an earlier grant's ttl was over before its release, and this call names no grant, so it counts as that late "
+    "release. If it is meant for a live grant, repeat it. To avoid the doubt, write grant = lock.holding(detach=True, "
+    "ttl=...) and grant.acquire(), pass the grant on, and call grant.release()"
+)
 TTL_OVER = "its ttl was over. Give a longer ttl, or renew it in time with extend()"
 NO_GRANT = "the grant that it means was released, or its holder has ended. If you mean another, pass its name="
 
@@ -74,6 +86,10 @@ class Expiries(Primitive):
     ``_on_alarm`` when a ``ttl`` expires, and ``_release_scope`` when an expired grant's holder ends.
     """
 
+    #: The overdue grants by number, the oldest first; and the numbers of the live grants that are spared.
+    _overdue: dict[int, UnreleasedGrant] | None = None
+    _spared: tuple[int, ...] = ()
+
     def __init__(self, granter: Expiring) -> None:
         self.object_id = granter.object_id
         self._granter = granter
@@ -103,6 +119,8 @@ class Expiries(Primitive):
         if (alarm := self._alarms.pop(number, None)) is not None:
             del self._running[alarm]
             alarm.deadline_ns = None
+            if number in self._spared:
+                self._spared = tuple(spared for spared in self._spared if spared != number)
 
     def extend(self, numbers: Iterable[int], seconds: float) -> None:
         """Reschedule these grants to expire ``seconds`` from now. Grants without a ``ttl`` are skipped."""
@@ -140,11 +158,35 @@ class Expiries(Primitive):
             amount -= grant.amount
         return late
 
+    def consume_overdue(self, amount: int) -> int:
+        """Match a release that selects no grant to overdue grants, and return the amount matched."""
+        late = 0
+        while self._overdue and late < amount:
+            late += self._reduce_overdue(next(iter(self._overdue)), amount - late)
+        if late:
+            live = (grant.number for grant in self._running.values() if _may_become_overdue(grant.owner))
+            spared = self.first_due(number for number in live if number not in self._spared)
+            self._spared += () if spared is None else (spared,)
+        return late
+
+    def _reduce_overdue(self, number: int, amount: int | None) -> int:
+        """Deduct up to ``amount``, or everything, from a grant if it is overdue. Return the amount deducted."""
+        if not self._overdue or number not in self._overdue:
+            return 0
+        current().effects.check_writable()
+        grant = self._overdue[number]
+        if amount is not None and amount < grant.amount:
+            self._overdue[number] = grant._replace(amount=grant.amount - amount)
+            return amount
+        del self._overdue[number]
+        return grant.amount
+
     def forget(self, number: int, amount: int | None = None) -> int:
         """Remove the tombstone of grant ``number``, or only ``amount`` of it, as when its late release has arrived.
 
         Return the amount removed, which is 0 if there is no such tombstone.
         """
+        self._reduce_overdue(number, amount)
         grant = self.find_expired(number)
         if grant is None:
             return 0
@@ -175,14 +217,35 @@ class Expiries(Primitive):
     @override
     def _on_alarm(self, alarm: Alarm) -> None:
         grant = self._running[alarm]
+        is_spared = grant.number in self._spared
         self.stop(grant.number)
         amount = self._granter._expire(grant.owner, grant.number)
-        if amount:
-            self.remember(UnreleasedGrant(grant.owner, grant.number, amount))
+        if not amount:
+            return
+        expired = UnreleasedGrant(grant.owner, grant.number, amount)
+        self.remember(expired)
+        if not is_spared and _may_become_overdue(grant.owner) and current().effects.rules_version >= _RECORDS_OVERDUE:
+            self._overdue = self._overdue or {}
+            self._overdue[grant.number] = expired
+            if len(self._overdue) > _MAX_EXPIRED:
+                del self._overdue[next(iter(self._overdue))]
 
     @override
     def _release_scope(self, scope: Scope) -> None:
-        self._expired.pop(scope, None)
+        for number in self._expired.pop(scope, ()):
+            self._reduce_overdue(number, None)
+
+
+def _may_become_overdue(holder: Owner) -> bool:
+    """Return whether a release of this holder's grant would name no grant, if it came from another process."""
+    if holder == DETACHED and holder.label is not None:  # Its release by name would find no record to remove.
+        return False
+    return holder.block is None or not holder.block.is_named
+
+
+def maybe_late() -> GrantLost:
+    """Return the error for a release that ``Expiries.consume_overdue`` has matched."""
+    return too_late("release", _MAY_BE_LATE)
 
 
 def prepare_extension(

@@ -41,7 +41,7 @@ from concoord_ray.errors import GrantLost, not_held
 from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, lock_timeout_s, time_limit_s, wait_timeout_s
 from concoord_ray.objects.bases import Builtin, BuiltinPrimitive, Enterable, operation
-from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, maybe_late, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, not_owned, select_grants
 from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.commands import WaitLoop
@@ -263,8 +263,8 @@ class Lock(BuiltinPrimitive, Enterable[int]):
             name: Release only the grant that was acquired with this ``name``. Do not combine it with ``token``.
 
         Raises:
-            GrantLost: If the selected grant has already ended. Without arguments, if this process has lost a grant that
-                the call could be meant for. Nothing is released.
+            GrantLost: If the selected grant has already ended. Without arguments, if a grant has expired that the call
+                could be meant for. Nothing is released.
             RuntimeError: If the lock is not held, or if it is an ``RLock`` that another caller holds.
         """
         is_detached = block_of(current().owner).names_detached_grant
@@ -613,6 +613,12 @@ class Lock(BuiltinPrimitive, Enterable[int]):
         grants = self._select_grants(token, name, is_release=True)
         if self._expiries is not None and self._expiries.consume_expired(grants[:1], 1):
             raise too_late("release", grants[0].why)
+        if self._expiries is not None and not grants:
+            caller = current().owner
+            if token is not None:
+                self._expiries.forget(token)  # This was the release that a detached grant was overdue for.
+            elif caller != self._holder and not block_of(caller).is_named and self._expiries.consume_overdue(1):
+                raise maybe_late()
         if token is not None and not grants:
             raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 

@@ -20,7 +20,7 @@ from concoord_ray.errors import GrantLost
 from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, at_least_one, semaphore_timeout_s, time_limit_s
 from concoord_ray.objects.bases import BuiltinPrimitive, Enterable
-from concoord_ray.objects.expiries import UnreleasedGrant, prepare_extension, too_late
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, maybe_late, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, select_grants
 from concoord_ray.objects.held_permits import GrantKey, Holdings, awaits_release
 from concoord_ray.protocol.callers import Owner, Scope, detached
@@ -34,7 +34,7 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 _RELEASED_TOO_LATE = (
     "Warning: this release has freed nothing. Its permit had come back already, because the task or process that "
-    "acquired it had ended, or its ttl was over. So more callers than the limit may have run at once. If one task "
+    "acquired it had ended. So more callers than the limit may have run at once. If one task "
     "acquires and another releases, write grant = semaphore.holding(detach=True, ttl=...) and grant.acquire(), and let "
     "the other call grant.release(). Choose a ttl that is longer than the work. If the semaphore counts signals, write "
     "acquire(detach=True).\n"
@@ -191,8 +191,8 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
         If the calling process holds no permit, this frees the permit that has been held longest, preferring permits
         that were acquired outside a ``with`` block. That permit is not freed again when its holder exits.
 
-        If no permits are held at all, the release is matched to a permit that was already reclaimed from a dead holder
-        or an expired ``ttl``, and only logs a warning. If there is no such permit either, it adds a new permit.
+        If no permits are held at all, the release is matched to a permit that was already reclaimed from a dead
+        holder, and only logs a warning. If there is no such permit either, it adds a new permit.
 
         Args:
             n: The number of permits, at least 1.
@@ -222,6 +222,8 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
             raise too_late("release", "the Ray task that entered the block has ended")
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
+        if expiries is not None and not grants and not block.is_named and not self._holders_only:
+            self._refuse_overdue(call, n, expiries)
         # Permits of expired grants were already freed, so that part of the release is late and must free nothing.
         n_late = 0 if expiries is None else expiries.consume_expired(grants, n)
         if n_late:
@@ -401,6 +403,16 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
         if new._counts_signals and not self._counts_signals:
             return False
         return (self._value, self._bound, self._holders_only) == (new._value, new._bound, new._holders_only)
+
+    def _refuse_overdue(self, call: CallContext, n: int, expiries: Expiries) -> None:
+        """Raise GrantLost if a release that selects no grant may be late, after releasing any further permits."""
+        is_holder = self._holdings.has_any((call.owner.scope, call.owner.name))  # In an earlier job of its thread.
+        n_late = 0 if is_holder else expiries.consume_overdue(n)
+        if n_late:
+            self._holdings.settle(n_late)
+            if n > n_late:
+                self._release(call, n - n_late, [])
+            raise maybe_late()
 
     def _release(self, call: CallContext, n: int, grants: list[UnreleasedGrant]) -> None:
         """Validate a release of ``n`` permits, match it to grants (``grants`` first), and free the permits.
