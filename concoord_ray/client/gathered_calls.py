@@ -70,8 +70,7 @@ def find_gather() -> Gather | None:
 
 def _is_reader(callback: object) -> bool:
     """Return whether a done callback may read the results. From Python 3.14 on, ``gather`` adds one for bookkeeping."""
-    name = getattr(callback, "__qualname__", "")
-    return name == _GATHER_CALLBACK or not name.startswith(("gather.", "_discard_awaited_by"))
+    return getattr(getattr(callback, "func", None), "__name__", "") != "_discard_awaited_by"
 
 
 def _gathering_future(task: Any) -> Any:

@@ -101,11 +101,11 @@ class _Grace:
     until_s = 0.0
 
 
-class _Step(threading.local):
+class _LoopStep(threading.local):
     grace: _Grace | None = None
 
 
-_step = _Step()
+_step = _LoopStep()
 
 
 def extend_grace() -> _Grace:
