@@ -618,7 +618,7 @@ class Lock(BuiltinPrimitive, Enterable[int]):
             if token is not None:
                 self._expiries.forget(token)  # This was the release that a detached grant was overdue for.
             elif caller != self._holder and not block_of(caller).is_named and self._expiries.consume_overdue(1):
-                raise maybe_late()
+                raise not_held("release unlocked lock") if self._holder is None else maybe_late()
         if token is not None and not grants:
             raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 

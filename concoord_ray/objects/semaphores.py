@@ -34,7 +34,7 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 _RELEASED_TOO_LATE = (
     "Warning: this release has freed nothing. Its permit had come back already, because the task or process that "
-    "acquired it had ended. So more callers than the limit may have run at once. If one task "
+    "acquired it had ended, or its ttl was over. So more callers than the limit may have run at once. If one task "
     "acquires and another releases, write grant = semaphore.holding(detach=True, ttl=...) and grant.acquire(), and let "
     "the other call grant.release(). Choose a ttl that is longer than the work. If the semaphore counts signals, write "
     "acquire(detach=True).\n"
@@ -191,8 +191,8 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
         If the calling process holds no permit, this frees the permit that has been held longest, preferring permits
         that were acquired outside a ``with`` block. That permit is not freed again when its holder exits.
 
-        If no permits are held at all, the release is matched to a permit that was already reclaimed from a dead
-        holder, and only logs a warning. If there is no such permit either, it adds a new permit.
+        If no permits are held at all, the release is matched to a permit that was already reclaimed from a dead holder
+        or an expired ``ttl``, and only logs a warning. If there is no such permit either, it adds a new permit.
 
         Args:
             n: The number of permits, at least 1.
@@ -408,7 +408,7 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
         """Raise GrantLost if a release that selects no grant may be late, after releasing any further permits."""
         is_holder = self._holdings.has_any((call.owner.scope, call.owner.name))  # In an earlier job of its thread.
         n_late = 0 if is_holder else expiries.consume_overdue(n)
-        if n_late:
+        if n_late and self._holdings.total:  # Without a holder, the release harms nobody, and settles its permits.
             self._holdings.settle(n_late)
             if n > n_late:
                 self._release(call, n - n_late, [])

@@ -38,8 +38,7 @@ def test_the_release_of_a_permit_that_has_come_back_adds_none(tell: type[Story],
             story.waits_for(6)
         else:
             story.end(submitter, task="task" if end == "task" else None)
-        told = GrantLost if end == "ttl" else None
-        assert [story.does("child", "release") for _ in range(2)] == [{"child": told}] * 2
+        assert [story.does("child", "release") for _ in range(2)] == [{"child": None}] * 2
         assert story.read("value") == 2
     assert story.does("child", "release") == {"child": None if cls is Semaphore else ValueError}
     assert story.read("value") == (3 if cls is Semaphore else 2)
