@@ -257,11 +257,12 @@ class ResultTooLarge(ConcoordError):
 class UnreadableValue(ConcoordError):
     """This process cannot unpickle a value that it received, for example because it lacks the value's library.
 
-    If a call raises this error, the call **was executed**, and its changes remain. A ``Delivery``, a ``DeadLetter`` or
-    a ``Change`` still arrives, and raises the error only when its ``item`` or ``value`` is read.
+    If a call raises this error, the call **was executed**, and its changes remain, except that the items of a
+    ``get`` go back to their queue. A ``Delivery``, a ``DeadLetter`` or a ``Change`` still arrives, and raises the error
+    only when its ``item`` or ``value`` is read.
     """
 
-    #: If only some values in a container are unreadable, as in ``get_many``: the whole result, with an UnreadableValue
+    #: If only some values in a container are unreadable, as in ``values``: the whole result, with an UnreadableValue
     #: in place of each such value. Otherwise None.
     result: Any = None
 

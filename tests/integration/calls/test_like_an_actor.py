@@ -262,7 +262,7 @@ def large_results_are_in_the_object_store(kind: Kind) -> Any:
     return [is_in_object_store(ref) for ref in refs], direct + nested
 
 
-@differs(actor=ROOM + 1, replicated=ROOM, documented_as="its process ends")
+@alike(ROOM + 1)
 def a_waiting_call_of_a_process_that_is_killed(kind: Kind) -> Any:
     def put(shelf: Any) -> int:
         shelf.put.remote("new")
