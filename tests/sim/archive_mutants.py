@@ -130,12 +130,6 @@ def _answers_while_it_ends(original: Any, self: ReplicaCore, now_s: float) -> No
     self._routes.by_call.update(routes)
 
 
-@mutant(ChainWriter, "trusts_put", Kind.ARCHIVE, "RepliesAreArchived", seeds=100)
-def _trusts_a_put_after_a_pause(*_: Any) -> bool:
-    """Calls go on after any put, however long the writer was paused."""
-    return True
-
-
 # Wall time.
 
 

@@ -174,3 +174,12 @@ def test_the_archive_stays_behind_while_the_slots_that_it_lacks_are_executed_aga
     for next_slot in (last.next_slot + 5, last.next_slot):
         writing.cluster.leader.core.executed(Applied(next_slot=next_slot), writing.cluster.now_s)
         assert writing.writer.is_behind(writing.replica)
+
+
+@pytest.mark.parametrize(("later_s", "wall_later_s", "is_trusted"), [(14, 14, True), (16, 0, False), (0, 16, False)])
+def test_a_put_is_trusted_only_if_retention_cannot_have_freed_its_number(
+    later_s: float, wall_later_s: int, is_trusted: bool
+) -> None:
+    writing = Writing()
+    wall_ns = writing.manifest().wall_ns + wall_later_s * SECOND_NS
+    assert writing.writer.trusts_put(writing.cluster.now_s + later_s, wall_ns) is is_trusted
