@@ -31,7 +31,7 @@ class Options(TypedDict, total=False):
 
     Ray's other actor options are accepted if a replicated object already behaves that way, as with ``max_restarts``.
     Options about an actor's own process, such as ``scheduling_strategy``, are ignored with one warning. All others,
-    such as ``num_gpus``, raise a ConfigurationError that says what to write instead.
+    such as ``num_gpus`` or ``runtime_env``, raise a ConfigurationError that says what to write instead.
 
     Examples:
         ```python

@@ -59,19 +59,23 @@ MANY = {f"key {number}": number for number in range(100)}
 @pytest.mark.parametrize(
     ("first", "second", "shown"),
     [
-        ((Settings(),), Settings(retries=5), r"settings\.retries=3; settings\.retries=5"),
-        ((), Settings(retries=5), r"settings\.retries=3; settings\.retries=5"),
-        ((), Settings(rates={"warm": 0.1, "cold": 1}), r"settings\.rates\['cold'\]=0\.2; settings\.rates\['cold'\]=1"),
-        ((), Settings(rates={"warm": 0.1}), r"settings\.rates\['cold'\]=0\.2; settings\.rates\['cold'\]=<missing>"),
-        ((), Settings(password="other"), r"settings=Settings\(.*\); settings=Settings\(.*\)"),
-        (([Path("a"), *MANY],), [Path("b"), *MANY], r"settings\[0\]=\w+\('a'\) .*; settings\[0\]=\w+\('b'\) .*"),
-        ((MANY,), MANY | {"key 50": 0}, r"settings\['key 50'\]=50; settings\['key 50'\]=0"),
-        ((MANY,), {"new": 0} | MANY, r"settings=\{.*\); settings=\{.*\)"),
+        ((Settings(),), Settings(retries=5), "settings.retries"),
+        ((), Settings(retries=5), "settings.retries"),
+        ((), Settings(rates={"warm": 0.1, "cold": 1}), "settings.rates"),
+        ((), Settings(rates={"warm": 0.1}), "settings.rates"),
+        ((), Settings(password="other"), "settings"),
+        (("swordfish",), "marlin", "settings"),
+        (([Path("a"), *MANY],), [Path("b"), *MANY], "settings[0]"),
+        ((MANY,), MANY | {"key 50": 0}, "settings"),
+        ((MANY,), {"new": 0} | MANY, "settings"),
     ],
 )
-def test_ignored_arguments_are_shown_by_the_field_that_differs(first: Any, second: Any, shown: str) -> None:
+def test_ignored_arguments_are_named_without_their_values(first: Any, second: Any, shown: str) -> None:
     service = concoord.replicated(Service).options(name="service", get_if_exists=True)
     service.remote(*first)
-    with pytest.warns(concoord.ArgumentsIgnored, match=f"created with {shown} is ignored") as warned:
+    with pytest.warns(concoord.ArgumentsIgnored) as warned:
         service.remote(second)
-    assert "swordfish" not in str(warned[0].message)
+    assert str(warned[0].message) == (
+        f"The Service called 'service' exists, and was created with another value for {shown}. The value in this call "
+        f"is ignored."
+    )

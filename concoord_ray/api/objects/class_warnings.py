@@ -6,6 +6,7 @@ the replicas import instead of receiving it by value. A *family* has one object 
 
 from __future__ import annotations
 
+import re
 import sys
 import warnings
 from collections.abc import Callable
@@ -49,7 +50,7 @@ _SETTINGS: dict[str, Callable[[Any], bool]] = {
     "sklearn.get_config": lambda config: config.get("transform_output", "default") == "default",
     "torch.get_default_dtype": lambda dtype: str(dtype) == "torch.float32",
 }
-#: ``ArgumentsIgnored`` shows at most this many of the fields in which an argument differs.
+#: ``ArgumentsIgnored`` names at most this many of the arguments and fields that differ.
 _MAX_SHOWN_FIELDS = 5
 #: The classes for which ``warn_of_edit`` has warned.
 _warned: WeakSet[type] = WeakSet()
@@ -86,15 +87,12 @@ def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
     # ``texts`` also has entries for the fields of large arguments, such as "config.retries", to show where they differ.
     arguments = {name: text for name, text in texts.items() if not is_field(name)}
     differing = [name for name, text in arguments.items() if texts_differ(existing.get(name, text), text)]
-    if differing:  # Show an argument's differing fields, or else the whole argument.
-        shown = [
-            part for name in differing for part in differing_fields(name, existing, texts)[:_MAX_SHOWN_FIELDS] or [name]
-        ]
-        created_with = ", ".join(f"{name}={existing.get(name, '<missing>')}" for name in shown)
-        ignored = ", ".join(f"{name}={texts.get(name, '<missing>')}" for name in shown)
+    if differing:  # Values may be secrets, and so may the keys of a dict. So name only arguments and their attributes.
+        fields = (field for name in differing for field in differing_fields(name, existing, texts) or [name])
+        shown = list(dict.fromkeys(re.split(r"\[['\"]", field)[0] for field in fields))[:_MAX_SHOWN_FIELDS]
         text = (
-            f"The {info.class_name} called {info.name!r} exists and was created with {created_with}; {ignored} is "
-            f"ignored."
+            f"The {info.class_name} called {info.name!r} exists, and was created with another value for "
+            f"{', '.join(shown)}. The value in this call is ignored."
         )
         if info.is_family and differing != [IDLE_TTL]:  # ``configure`` cannot change ``idle_ttl``.
             text += " The family's configure(...) changes the arguments for its next objects."

@@ -83,11 +83,10 @@ class ReplicatedClass(Generic[P, H_co]):
 
     def __init__(self, cls: type[Any], /, **options: Any) -> None:  # noqa: DOC101, DOC103
         """Validate and store the options of ``@replicated`` or ``.options()``."""
-        # Options for an actor's process are ignored with a warning, as are ``concurrency_groups`` if any method awaits.
-        has_groups = bool(options.get("concurrency_groups")) and any_has(method_flags(cls), MethodFlag.SUSPENDS)
-        warning = check_class_options(cls, options, Options.__annotations__, has_groups=has_groups)
-        if warning and executing() is None:  # An executor that imports the module has no user to warn.
-            warn_caller(warning, UserWarning)
+        if executing() is None:  # An executor imports the module of a stored class, which an earlier release accepted.
+            awaits = bool(options.get("concurrency_groups")) and any_has(method_flags(cls), MethodFlag.SUSPENDS)
+            if warning := check_class_options(cls, options, Options.__annotations__, awaits=awaits):
+                warn_caller(warning, UserWarning)
         self._cls = cls
         self.chosen = options  # The options that were given.
         name = options.get("name")

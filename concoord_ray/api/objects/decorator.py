@@ -34,7 +34,6 @@ from concoord_ray.api.class_checks.library_classes import (
     module_name_in,
 )
 from concoord_ray.api.objects.class_encoding import attach_sources, needs_asyncio, set_refused_methods
-from concoord_ray.api.objects.class_warnings import warn_caller
 from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass, find_options
 from concoord_ray.errors import (
     ConfigurationError,
@@ -214,7 +213,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
 
     Raises:
         NotDeterministic: If the check rejects a method.
-        ConfigurationError: If an option is invalid, or if ``cls`` is not a class or is already a Ray actor class.
+        ConfigurationError: If an option is invalid, if ``cls`` is not a class or is already a Ray actor class, or if
+            it was decorated before with another ``name``, ``namespace`` or ``ensemble``.
 
     Examples:
         ```python
@@ -231,8 +231,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         print(account.deposit(10))  # 110
         ```
     """
-    namespace = sys._getframe(1).f_globals
-    caller = module_name_in(namespace)
+    caller = module_name_in(sys._getframe(1).f_globals)
 
     def decorate(decorated: Any) -> Any:
         """Check the class, and add ``remote`` and the other attributes to it, or to a subclass of a library class."""
@@ -243,9 +242,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         if is_library_class(decorated, caller):
             decorated = empty_subclass(decorated)
         ReplicatedClass(decorated, **options)  # Checks the options.
-        if namespace.get("__name__") not in (caller, decorated.__module__):  # Under ``python -m``, an imported class.
-            _warn_of_replaced_name(decorated, options)
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
+            _refuse_other_name(decorated, options)
             pin(authors_module(decorated))
         chosen = _Attribute.inherited_options(decorated) | options
         check_class(decorated, determinism, concurrency_limit(decorated, chosen) or 0)
@@ -260,20 +258,16 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     return decorate if cls is None else decorate(cls)
 
 
-def _warn_of_replaced_name(cls: type, options: Mapping[str, Any]) -> None:
-    """Warn if decorating a class again redirects the first decoration's result, which is the same class object.
-
-    Under ``python -m``, 1.0.0rc3 returned a new subclass each time, so a program may rely on having two classes.
-    """
+def _refuse_other_name(cls: type, options: Mapping[str, Any]) -> None:
+    """Refuse a second decoration that would redirect the first one's result, which is the same class."""
     previous = find_options(cls)
-    for option in ("name", "ensemble"):
+    for option in ("name", "namespace", "ensemble"):
         if previous and (replaced := previous.options.get(option)) and replaced != options.get(option):
-            text = (
-                f"{cls.__name__} was already decorated with {option}={replaced!r}. The decorator changes a class in "
-                f"place, so all references to {cls.__name__} now have the new options. For several objects, decorate "
-                f"the class once, and use {cls.__name__}.options({option}=...)."
+            raise ConfigurationError(
+                f"{cls.__name__} is already decorated with {option}={replaced!r}. The decorator changes a class in "
+                f"place, so all references to {cls.__name__} would get the new options. Decorate the class once, and "
+                f"use {cls.__name__}.options({option}=...) for each object."
             )
-            warn_caller(text, UserWarning)
 
 
 def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -> None:

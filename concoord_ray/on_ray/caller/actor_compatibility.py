@@ -30,11 +30,11 @@ _PROCESS_OPTIONS = {
     **dict.fromkeys(("num_cpus", "memory", "object_store_memory"), _NO_RESOURCES),
     **dict.fromkeys(("resources", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
     **{f"placement_group{rest}": _NO_NODE for rest in ("", "_bundle_index", "_capture_child_tasks")},
-    "runtime_env": "objects share the replicas' environment. Write concoord.init(ENSEMBLE, runtime_env=...)",
 }
 #: Ray's other options, each with the reason why it cannot work, and with advice.
 _ADVICE = {
     **_PROCESS_OPTIONS,
+    "runtime_env": "objects share the replicas' environment. Remove it; write concoord.init(ENSEMBLE, runtime_env=...)",
     **dict.fromkeys(
         ("num_gpus", "accelerator_type"), "replicas have no GPUs. Remove it; keep that work in a Ray actor"
     ),
@@ -47,10 +47,6 @@ _ADVICE = {
 _DEFAULTS = {"max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
 _DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
 
-_NO_GROUPS = (
-    "no limit applies to its calls, not even max_concurrency, so any other call may run while one awaits. Remove "
-    "concurrency_groups to keep max_concurrency, or limit a group's methods with an asyncio.Semaphore"
-)
 #: Effectively unlimited: no object can have this many calls.
 _ANY_NUMBER = 1 << 31
 
@@ -116,7 +112,8 @@ def check_options(where: str, options: Mapping[str, Any], extra: Iterable[str] =
         if name not in _ADVICE:  # It lists Ray's unsupported options, each with what to write instead.
             raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(extra))}.")
         if _has_effect(name, value):  # An option that is empty or has its default is harmless.
-            refused.append(f"{where} cannot have {name}={quoted(value)}: {_ADVICE[name]}.")
+            shown = name if name == "runtime_env" else f"{name}={quoted(value)}"  # Its variables may be secrets.
+            refused.append(f"{where} cannot have {shown}: {_ADVICE[name]}.")
     if refused:
         raise ConfigurationError("\n".join(refused))
 
@@ -128,22 +125,24 @@ def _has_effect(option: str, value: Any) -> bool:
     return option != "num_cpus" or value > 1
 
 
-def check_class_options(cls: type, options: Mapping[str, Any], extra: Iterable[str], *, has_groups: bool) -> str:
+def check_class_options(cls: type, options: Mapping[str, Any], extra: Iterable[str], *, awaits: bool) -> str:
     """Validate a class's Ray options like ``check_options``, but ignore those that configure an actor's process.
 
     Replicated objects share the replicas' processes. Return a warning about the ignored options that this process has
-    not yet warned about for this class, or "". ``has_groups`` means that the class has both ``concurrency_groups`` and
-    methods that await, so that ignoring the groups matters.
+    not yet warned about for this class, or "". ``concurrency_groups`` matter only if a method ``awaits``.
     """
+    if awaits and options.get("concurrency_groups"):
+        raise ConfigurationError(
+            f"{cls.__name__} cannot have concurrency_groups: an object has one limit for all its methods. Remove them, "
+            f"and give max_concurrency, or limit a group's methods with an asyncio.Semaphore."
+        )
     check_options(cls.__name__, {name: value for name, value in options.items() if name not in _PROCESS_OPTIONS}, extra)
     ignored = [name for name, value in options.items() if name in _PROCESS_OPTIONS and _has_effect(name, value)]
-    if has_groups:
-        ignored.append("concurrency_groups")
     new = [name for name in ignored if name not in _warned.get(cls, ())]
     if not new:
         return ""
     _warned.setdefault(cls, set()).update(new)
-    reasons = dict.fromkeys(_PROCESS_OPTIONS.get(name, _NO_GROUPS) for name in new)
+    reasons = dict.fromkeys(_PROCESS_OPTIONS[name] for name in new)
     return f"{cls.__name__} ignores {' and '.join(new)}: {'. Also, '.join(reasons)}."
 
 

@@ -88,7 +88,7 @@ def test_any_argument_that_differs_is_warned_of(way: str, first: Any, equal: Any
         def __init__(self, plan: Any = (), *more: Any, **named: Any) -> None: ...
 
     def creator(name: str) -> Any:
-        return getattr(concoord.replicated(Quota, name=name, get_if_exists=True), way)
+        return getattr(concoord.replicated(Quota).options(name=name, get_if_exists=True), way)
 
     ways: dict[str, Callable[[Any], Any]] = {
         "plan": creator("plan"),
@@ -97,9 +97,18 @@ def test_any_argument_that_differs_is_warned_of(way: str, first: Any, equal: Any
     }
     for name, create in ways.items():
         assert create(first) == create(equal)  # A warning would be an error.
-        shown = rf"{name}\S*=.{{1,120}}"  # The whole argument, or a part of it.
-        with pytest.warns(concoord.ArgumentsIgnored, match=f"(?s)with {shown}; {shown} is ignored"):
+        with pytest.warns(concoord.ArgumentsIgnored, match=f"with another value for {name}"):
             create(other)
+
+
+def test_a_class_cannot_be_decorated_again_with_another_name() -> None:
+    total = type("Total", (), {})
+    sales = concoord.replicated(name="sales", get_if_exists=True)(total)
+    assert concoord.replicated(name="sales", get_if_exists=True)(total) is sales
+    for options in {"name": "refunds"}, {}:
+        with pytest.raises(concoord.ConfigurationError, match=r"already decorated with name='sales'.*Total\.options"):
+            concoord.replicated(**options)(total)
+    assert sales.remote().name == "sales"
 
 
 def clerk(greeting: str) -> Any:

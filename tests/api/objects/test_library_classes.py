@@ -327,9 +327,9 @@ def test_python_m_checks_a_class_of_its_own_package(shop: Path) -> None:
         _run_main(shop, "concoord.replicated(models.Till)")
 
 
-def test_python_m_warns_if_it_decorates_a_class_again_with_another_name(shop: Path) -> None:
+def test_python_m_cannot_decorate_a_class_again_with_another_name(shop: Path) -> None:
     _run_main(shop, "for _ in range(2): concoord.replicated(name='eu')(models.Till)")
-    with pytest.warns(UserWarning, match=r"already decorated with name='eu'.*Till\.options\(name="):
+    with pytest.raises(concoord.ConfigurationError, match=r"already decorated with name='eu'.*Till\.options\(name="):
         _run_main(shop, "concoord.replicated(name='us')(models.Till)")
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -180,14 +179,11 @@ def test_an_existing_object_gets_the_limit_by_an_upgrade_as_a_warning_advises(pr
     assert buy_thrice(finding.remote(prices), prices) == [40, 40, 40]
 
 
-def test_with_concurrency_groups_there_is_no_limit_and_one_warning(prices: Any) -> None:
+def test_concurrency_groups_are_refused_if_a_method_awaits() -> None:
     options = {"max_concurrency": 1, "concurrency_groups": {"io": 2}}
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        replicated(**options)(type("Plain", (), {"method": lambda _: None})).remote()
-        wallets = [AnyWallet.options(**options).remote(prices) for _ in range(2)]
-    assert [str(each.message).partition(":")[0] for each in caught] == ["Wallet ignores concurrency_groups"]
-    assert buy_thrice(wallets[0], prices) == [40, -20, -80]
+    assert replicated(**options)(type("Plain", (), {"method": lambda _: 1})).remote().method() == 1
+    with pytest.raises(concoord.ConfigurationError, match=r"cannot have concurrency_groups.*asyncio\.Semaphore"):
+        AnyWallet.options(**options)
 
 
 @pytest.mark.parametrize("is_family", [False, True])

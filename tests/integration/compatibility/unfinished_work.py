@@ -63,7 +63,7 @@ class Account:
 
 def _open_accounts() -> None:
     """Leave one account that is losing deposits already, and one that would after the next load."""
-    loaded, read = (concoord.replicated(name=name)(Account).remote() for name in ("loaded", "read"))
+    loaded, read = (concoord.replicated(Account).options(name=name).remote() for name in ("loaded", "read"))
     loaded.get(["EUR"])
     concoord.upgrade(loaded, type("LaterAccount", (Account,), {"__module__": __name__}))
     for account in (loaded, read):

@@ -35,6 +35,7 @@ def test_every_option_of_rays_actors_is_known() -> None:
         ({"num_gpus": 0.5}, "no GPUs"),
         ({"accelerator_type": "A100", "num_cpus": 4}, "no GPUs"),
         ({"max_pending_calls": 5}, "max_calls_per_process"),
+        ({"runtime_env": {"env_vars": {"KEY": "secret"}}}, r"have runtime_env: .*init\(ENSEMBLE, runtime_env"),
         ({"lifetime": "forever"}, '"detached" or "non_detached"'),
         ({"namespace": "a/b"}, "no '/'"),
     ],
@@ -48,7 +49,6 @@ def test_options_that_cannot_work_are_refused_at_the_decorator(options: dict[str
     ("option", "values", "instead"),
     [
         ("num_cpus", (2, 4), "reserve nothing"),
-        ("runtime_env", ({"pip": ["x"]}, {"env_vars": {"A": "1"}}), r"init\(ENSEMBLE, runtime_env"),
         ("scheduling_strategy", ("SPREAD", NodeAffinitySchedulingStrategy("a" * 56, soft=False)), "label_selector"),
         ("label_selector", ({"zone": "a"}, {"zone": "b"}), r"init\(ENSEMBLE, label_selector"),
         ("resources", ({"node:__internal_head__": 0.001}, {"disk": 1}), r"init\(ENSEMBLE, label_selector"),
