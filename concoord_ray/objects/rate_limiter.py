@@ -209,14 +209,18 @@ class RateLimiter(BuiltinPrimitive, StoresTimes, Enterable[bool]):
         burst = self._burst if burst is None else _checked_burst(burst)
         effects = current().effects
         effects.check_writable()
+        effects.settings_changed(self.object_id)
         self._left = min(self._permits(), float(burst))
         self._left_ns = max(self._left_ns, effects.time_ns)
         self._rate = rate
         self._burst = burst
-        effects.settings_changed(self.object_id)
         for waiter in self._queue.pop_if(lambda waiter: waiter.note > burst):
             self._queue.wake(waiter, Raised(self._too_many(waiter.note)))
         self._serve()
+
+    def _settings(self) -> dict[str, float]:
+        """Return the constructor's arguments that ``set_rate`` changes, as they are now."""
+        return {"rate": self._rate, "burst": self._burst}
 
     @override
     def _timed_out(self, waiter: Waiter) -> bool:

@@ -303,6 +303,10 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
         self._value = value - self._holdings.total
         self._serve()
 
+    def _settings(self) -> dict[str, Any]:
+        """Return the constructor's arguments that ``resize`` changes, as they are now."""
+        return {"value": self._value + self._holdings.total if self._bound is None else self._bound}
+
     @method
     @readonly
     def value(self) -> int:

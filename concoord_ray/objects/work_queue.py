@@ -327,6 +327,7 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
             max_retry_delay: The maximum delay before a retry, in seconds.
         """
         current().effects.check_writable()
+        current().effects.settings_changed(self.object_id)
         self._set_limits(
             self._max_attempts if max_attempts is ... else max_attempts,
             self._visibility_timeout_s if visibility_timeout is ... else visibility_timeout,
@@ -850,6 +851,16 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         else:
             self._revoke(items, "the visibility timeout was over")
         self._serve()
+
+    def _settings(self) -> dict[str, float | None]:
+        """Return the constructor's arguments that ``configure`` changes, as they are now."""
+        return {
+            "max_attempts": self._max_attempts,
+            "visibility_timeout": self._visibility_timeout_s,
+            "maxsize": self._maxsize,
+            "retry_delay": self._retry_delay_s,
+            "max_retry_delay": self._max_retry_delay_s,
+        }
 
     def _set_limits(
         self,

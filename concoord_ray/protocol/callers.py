@@ -61,6 +61,8 @@ class Creator(msgspec.Struct, frozen=True, array_like=True, gc=False):
     line: int = 0
     #: Set only by a creator that will start a dispatcher for the object.
     environment: JobEnvironment | None = None
+    #: The Ray namespace that the job was given, if the object has a name and no namespace of its own.
+    namespace: str = ""
 
 
 def cluster_of(name: str) -> str:

@@ -343,6 +343,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     max_concurrency: int = 0
     #: What identifies the class as its author wrote it, by part (``deployments``). Empty if it was not computed.
     fingerprints: dict[str, Fingerprints] = {}
+    #: The texts of the settings that an existing object must have, or have had, by their names in ``given``.
+    settings: dict[str, str] = {}
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):

@@ -57,6 +57,8 @@ class ObjectVersions(msgspec.Struct, frozen=True):
     release: str
     #: For a library's class, the hash of its package's files as the leader has imported them, by the package's name.
     imported_packages: dict[str, str]
+    #: The object's ``max_concurrency``, and those that it had before; 0 for no limit.
+    limits: tuple[int, ...] = ()
 
 
 def is_lower_release(release: str, other: str) -> bool:

@@ -56,6 +56,8 @@ ADDITIONS: dict[str, Addition] = {
     "Map.alter_and_get(ephemeral)": Addition("1.0.0rc5", "alter_and_get(ephemeral=True)"),
     "Map.alter_and_get(ttl)": Addition("1.0.0rc5", "alter_and_get(ttl=...)"),
     "Set.add_if_absent": Addition("1.0.0rc5", "Set.add_if_absent"),
+    "Create.settings": Addition("1.0.0rc5", ""),  # The caller then gets the warning ``ArgumentsIgnored``.
+    "Creator.namespace": Addition("1.0.0rc5", ""),
 }
 
 

@@ -45,9 +45,9 @@ class Options(TypedDict, total=False):
     name: str | None
     #: Makes the full name "namespace/name". By default there is no namespace, whatever the job's Ray namespace is.
     namespace: str | None
-    #: Whether to return the existing object if ``name`` is taken. A warning is issued if that object has another
-    #: version of the class, or was created with different arguments. If it has a different class, ObjectExists is
-    #: raised.
+    #: Whether to return the existing object if ``name`` is taken. ObjectExists is raised if it has another class, other
+    #: settings or another Ray namespace. If it has never had this version of the class, calls through the handle raise
+    #: ObjectExists until it is upgraded.
     get_if_exists: bool
     #: "detached" keeps even an unnamed object until it is deleted. "non_detached" deletes a named object when the
     #: process that created it exits, even if other processes still use it.

@@ -1,8 +1,4 @@
-"""Warn that an object will not run as its creator expects: with other code, other arguments or other libraries.
-
-``About`` describes a version of a class. Its module is ``LIBRARY`` if the class belongs to an installed package, which
-the replicas import instead of receiving it by value. A *family* has one object per key.
-"""
+"""Warn that an object will not run as its creator expects: with other arguments, or other libraries."""
 
 from __future__ import annotations
 
@@ -11,17 +7,14 @@ import sys
 import warnings
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
-from concoord_ray.api.class_checks.library_classes import LIBRARY
 from concoord_ray.api.ensembles.ensemble import has_ray
-from concoord_ray.api.names import or_default
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.cluster.environment import mismatched_libraries
-from concoord_ray.protocol.commands import OTHER_LIMIT, About, Create, MethodFlag, ObjectInfo, any_has
+from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import is_builtin
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
 from concoord_ray.runtime.pickling.digests.constructor_arguments import differing_fields, is_field, texts_differ
@@ -52,33 +45,8 @@ _SETTINGS: dict[str, Callable[[Any], bool]] = {
 }
 #: ``ArgumentsIgnored`` names at most this many of the arguments and fields that differ.
 _MAX_SHOWN_FIELDS = 5
-#: The classes for which ``warn_of_edit`` has warned.
-_warned: WeakSet[type] = WeakSet()
 #: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
-
-
-def warn_of_edit(cls: type, local: About, info: ObjectInfo, ensemble: str) -> None:
-    """Warn, once per class, if the existing object ``info`` runs a different class version than ``local`` does."""
-    if info.about.class_id == local.class_id or cls in _warned or is_builtin(cls):
-        return
-    # Both versions are empty subclasses of a library's class, so there is no user code that could have been edited.
-    if info.about.module == local.module == LIBRARY and info.class_name == cls.__name__:
-        return
-    _warned.add(cls)
-    theirs, ours = (
-        f"version {about.class_id.hex()[:6]}" + (f", {about.place}" if about.place else "")
-        for about in (info.about, local)
-    )
-    origin = f"{cls.__module__}.{cls.__qualname__}"
-    # Without this keyword, the advice would upgrade a same-named object in the default ensemble.
-    keyword = "" if ensemble == or_default() else f", ensemble={ensemble!r}"
-    text = (
-        f"The object called {info.name!r} exists, and was created from another version of {origin} ({theirs}) "
-        f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
-        f"its state: handle = concoord.upgrade({info.name!r}, {cls.__name__}{keyword})."
-    )
-    warn_caller(text, EditedClassWarning)
 
 
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
@@ -96,19 +64,6 @@ def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
         )
         if info.is_family and differing != [IDLE_TTL]:  # ``configure`` cannot change ``idle_ttl``.
             text += " The family's configure(...) changes the arguments for its next objects."
-        warn_caller(text, ArgumentsIgnored)
-
-
-def warn_of_other_limit(creation: Create, info: ObjectInfo) -> None:
-    """Warn if an existing object has another ``max_concurrency``. That matters only if one of its methods awaits."""
-    limit = info.given.get(OTHER_LIMIT)
-    if limit is not None and any_has(info.methods, MethodFlag.SUSPENDS):
-        current = "no limit" if limit == "0" else f"max_concurrency={limit}"
-        wanted = f"max_concurrency={creation.max_concurrency}"
-        text = (
-            f"The {info.class_name} called {info.name!r} exists and has {current}; {wanted} is ignored. To change the "
-            f"limit, call concoord.upgrade(handle, {creation.class_name}.options({wanted}))."
-        )
         warn_caller(text, ArgumentsIgnored)
 
 

@@ -9,46 +9,61 @@ version.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Iterator
 from functools import partial
 from numbers import Real
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
 
 import msgspec
 
-from concoord_ray.api.class_checks.library_classes import class_to_send
 from concoord_ray.api.ensembles.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.objects import import_time_handles
 from concoord_ray.api.objects.class_encoding import (
     encode_for_ensemble,
     fingerprints_for,
-    imports_unchanged,
     may_call_ray,
 )
 from concoord_ray.api.objects.class_warnings import (
     has_compared_libraries,
     warn_caller,
-    warn_of_edit,
     warn_of_libraries,
     warn_of_other_arguments,
-    warn_of_other_limit,
 )
+from concoord_ray.api.objects.edited_classes import expecting_class, may_be_edited
+from concoord_ray.api.objects.requested_settings import explicit_ray_namespace, settings_in
 from concoord_ray.api.objects.spread_families import check_ensemble_list, create_spread_family
 from concoord_ray.api.outgoing_calls import local_environment, register_for_dispatch
 from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.pending_call import RELEASES
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors import ConfigurationError, ObjectExists
 from concoord_ray.executor.outgoing.call_arguments import sent_arguments
 from concoord_ray.inputs.durations import as_seconds
 from concoord_ray.inputs.quoting import quoted
-from concoord_ray.on_ray.caller.actor_compatibility import check_class_options, concurrency_limit, with_call_order
+from concoord_ray.on_ray.caller.actor_compatibility import (
+    NameTaken,
+    check_class_options,
+    concurrency_limit,
+    with_call_order,
+)
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.caller.handle import Handle, resolve_refs, resolve_refs_async
 from concoord_ray.on_ray.caller.reference_counting import CountedReference, watch_end
 from concoord_ray.on_ray.ray_private.worker import current_job, current_process
 from concoord_ray.protocol.callers import Creator
-from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, MethodFlag, ObjectInfo, any_has
+from concoord_ray.protocol.commands import (
+    OTHER_LIMIT,
+    OWN,
+    Create,
+    HandleRef,
+    Keep,
+    Keeping,
+    MethodFlag,
+    ObjectInfo,
+    any_has,
+)
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import cannot_create, check_constructor_arguments
@@ -56,6 +71,7 @@ from concoord_ray.runtime.class_members import OnClass, is_builtin
 from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
+from concoord_ray.runtime.pickling.digests.object_settings import settings_among, with_plain_settings
 from concoord_ray.runtime.pickling.ray_types.ray_refs import deposit_refs
 from concoord_ray.runtime.pickling.references import check_ensemble, family_keys, mentions_tasks
 from concoord_ray.runtime.pickling.state.probe_pickling import unloadable_variable
@@ -145,7 +161,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
         Raises:
             ObjectExists: If the name is taken, unless ``get_if_exists`` is set and the existing object has the same
-                class.
+                class, settings and Ray namespace.
         """
         return self._create(args, kwargs, is_family=False)
 
@@ -169,7 +185,7 @@ class ReplicatedClass(Generic[P, H_co]):
         Raises:
             ConfigurationError: If there is no ``name``, or if the family was created with a different list of
                 ensembles.
-            ObjectExists: If the name belongs to something else.
+            ObjectExists: If the name belongs to something else, or to a family with other settings.
             TypeError: If the constructor does not accept these arguments.
         """
         if self._name is None:
@@ -190,7 +206,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
         Raises:
             ObjectExists: If the name is taken, unless ``get_if_exists`` is set and the existing object has the same
-                class.
+                class, settings and Ray namespace.
         """
         self._refuse_in_method()
         connection = connection_to(ensembles_in(self.chosen.get("ensemble"))[0])
@@ -200,11 +216,14 @@ class ReplicatedClass(Generic[P, H_co]):
         if not has_compared_libraries(connection, self._cls):  # The comparison blocks, so it stays off the event loop.
             await asyncio.to_thread(warn_of_libraries, connection, self._cls)
         connection.client.tracker.tasks.watch_caller(creation.owner)
-        with advising_take_over(connection):
+        with advising_take_over(connection), _refusing_as_other_object(creation):
             info: ObjectInfo = await connection.client.call_async(_prepare_for(connection, creation))
         if self._may_call_ray(creation.args):
             await asyncio.to_thread(register_for_dispatch, connection, info.object_id, may_exist=creation.get_if_exists)
-        return cast("H_co", self._make_handle(connection, creation, info, texts))
+        handle = self._make_handle(connection, info, texts)
+        if creation.get_if_exists and may_be_edited(info, creation):
+            handle = await asyncio.to_thread(expecting_class, handle, self._cls, creation)
+        return cast("H_co", handle)
 
     def _refuse_in_method(self) -> None:
         if sandboxed_call() is not None:
@@ -228,6 +247,8 @@ class ReplicatedClass(Generic[P, H_co]):
             handle = create_spread_family(creation, partial(self._create_in, creation=creation, texts=texts))
         else:
             handle = self._create_in(connection, creation, texts)
+        if creation.get_if_exists:
+            handle = expecting_class(handle, self._cls, creation)
         if (module := import_time_handles.being_imported()) is not None:
             repeatable = self.options(get_if_exists=self._name is not None)
             create_again = partial(repeatable._create, args, kwargs, is_family=is_family)
@@ -241,7 +262,7 @@ class ReplicatedClass(Generic[P, H_co]):
         connection.client.tracker.tasks.watch_caller(creation.owner)
         try:
             # The replicas may run in another Ray cluster. If they lack a library, advise moving the ensemble here.
-            with advising_take_over(connection):
+            with advising_take_over(connection), _refusing_as_other_object(creation):
                 info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))
         except RecursionError as error:
             # Unpickling a wrapper with a delegating ``__getattr__``, such as a tqdm bar, recurses forever. If the class
@@ -251,24 +272,15 @@ class ReplicatedClass(Generic[P, H_co]):
             raise explained from error
         if self._may_call_ray(creation.args):
             register_for_dispatch(connection, info.object_id, may_exist=creation.get_if_exists)
-        return self._make_handle(connection, creation, info, texts)
+        return self._make_handle(connection, info, texts)
 
     def _may_call_ray(self, arguments: bytes) -> bool:
         """Return whether a new object with these encoded arguments may call Ray. Built-ins only store tasks."""
         return may_call_ray(self._cls) or (mentions_tasks(arguments) and not is_builtin(self._cls))
 
-    def _make_handle(
-        self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
-    ) -> Handle[Any]:
-        """Return a handle for the reply ``info``. Warn if an existing object has other code or other arguments."""
-        # Compare like with like: older objects store a library's class by value, while newer objects import it.
-        sent = class_to_send(self._cls, info.about.module)
-        about = creation.about if sent is self._cls else encode_for_ensemble(sent).about
-        # Nor is it an edit if the object imports the same source that this process would send by value.
-        if not imports_unchanged(info.about, self._cls):
-            warn_of_edit(self._cls, about, info, connection.plan.name)
+    def _make_handle(self, connection: EnsembleConnection, info: ObjectInfo, texts: dict[str, str]) -> Handle[Any]:
+        """Return a handle for the reply ``info``. Warn if an existing object has other arguments."""
         warn_of_other_arguments(info, texts)
-        warn_of_other_limit(creation, info)  # ``max_concurrency``.
         counted_ref = None
         if info.name is None:  # An unnamed object is deleted once it is unreferenced.
             # Pin a detached object until it is deleted. The flag ``RELEASES`` makes the call uncancellable.
@@ -283,9 +295,23 @@ class ReplicatedClass(Generic[P, H_co]):
         texts = {}
         if self._name is not None:  # Without a name, the object is always new.
             texts = argument_texts(self._cls, args, kwargs, _info_of)
+            texts = with_plain_settings(texts, settings_among(self._cls, args, kwargs))
         if self._idle_ttl_s is None:
             return texts
         return {**texts, IDLE_TTL: repr(self._idle_ttl_s).removesuffix(".0")}
+
+    def _settings(self, args: tuple[Any, ...], kwargs: dict[str, Any], texts: dict[str, str]) -> dict[str, str]:
+        """Return the texts of the settings that an existing object must have, or have had."""
+        if not self.chosen.get("get_if_exists"):
+            return {}
+        settings = settings_in(self._cls, args, kwargs, texts)
+        if IDLE_TTL in texts:
+            settings[IDLE_TTL] = texts[IDLE_TTL]
+        # The decorator's limit is a part of the class, and the ``upgrade`` that follows may be about to deploy it.
+        decorated = find_options(self._cls)
+        if self._max_concurrency not in (0, decorated and concurrency_limit(*decorated)):
+            settings[OTHER_LIMIT] = str(self._max_concurrency)
+        return settings
 
     def _build_command(
         self,
@@ -328,9 +354,14 @@ class ReplicatedClass(Generic[P, H_co]):
             family_keys=family_keys(used, described.methods),  # Locks from a family, as for a ``Condition``.
             idle_ttl_s=self._idle_ttl_s,
             max_concurrency=self._max_concurrency,
+            settings=self._settings(args, kwargs, texts or {}),
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(  # Where the object's Ray tasks will run: this job, with its environment.
-                current_job(), site.file, site.line, local_environment() if self._may_call_ray(encoded) else None
+                job=current_job(),
+                file=site.file,
+                line=site.line,
+                environment=local_environment() if self._may_call_ray(encoded) else None,
+                namespace=explicit_ray_namespace() if self._name and self.chosen.get("namespace") is None else "",
             ),
             ends_with=current_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
         )
@@ -379,6 +410,17 @@ def _checked_idle_ttl(ttl: Any) -> float | None:
     if not (is_number and 0 < ttl <= 1e9):
         raise ConfigurationError(f"idle_ttl={quoted(ttl)}: give a positive number of seconds, at most 1e9.")
     return float(ttl)
+
+
+@contextlib.contextmanager
+def _refusing_as_other_object(creation: Create) -> Iterator[None]:
+    """Raise a plain ObjectExists for ``get_if_exists``. A handler of Ray's error for a taken name would hide it."""
+    try:
+        yield
+    except NameTaken as error:
+        if not creation.get_if_exists:
+            raise
+        raise ObjectExists(str(error)) from None
 
 
 def _prepare_for(connection: EnsembleConnection, creation: Create) -> Create:

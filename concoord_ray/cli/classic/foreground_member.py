@@ -45,11 +45,13 @@ from concoord_ray.errors import (
     ConfigurationError,
     NoSuchObject,
     NotDeterministic,
+    ObjectExists,
     QuorumLost,
 )
 from concoord_ray.logs import DEFAULT_PORT as LOG_PORT
 from concoord_ray.logs import LogPosition
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, ask, connection_to
+from concoord_ray.on_ray.caller.expected_class import check_expected_class
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster import member_requests
 from concoord_ray.on_ray.cluster.placement import ray_nodes
@@ -268,11 +270,15 @@ def _find_ensemble(ticket: Ticket) -> Plan:
 
 def _create_object(cls: Any, name: str) -> None:
     try:
-        cls.options(name=name, ensemble=name, get_if_exists=True).remote()
+        handle = cls.options(name=name, ensemble=name, get_if_exists=True).remote()
     except ConcoordError:
         raise
     except Exception as error:  # An error of the class's constructor.
         raise ConfigurationError(f"{name}() cannot be created: {type(error).__name__}: {_first_line(error)}") from error
+    try:
+        check_expected_class(handle)
+    except ObjectExists:  # The member must keep running, or nobody could upgrade the object.
+        say(f"Warning: {name} runs another version of its class. To deploy this one, use 'concoord upgrade'.")
 
 
 @contextlib.contextmanager

@@ -69,6 +69,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import (
     find_connection,
     stand_in,
 )
+from concoord_ray.on_ray.caller.expected_class import EXPECTED_CLASS, check_expected_class
 from concoord_ray.on_ray.caller.object_refs import start_for_ref
 from concoord_ray.on_ray.caller.reference_counting import CountedReference
 from concoord_ray.on_ray.cluster.records import gcs
@@ -177,6 +178,7 @@ class Method(Generic[P, R]):
         "_family_keys",
         "_flags",
         "_handle",
+        "_has_checks",
         "_is_readonly",
         "_key",
         "_name",
@@ -195,6 +197,7 @@ class Method(Generic[P, R]):
         self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.key_text),) if info.key_text else ()
         self._name = name
         self._flags = flags
+        self._has_checks = name == CONFIGURE or EXPECTED_CLASS in info.given
         self._stored = info.about.stores.get(name, ())  # The parameters that replicas store without unpickling them.
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only a logged call can record ``key``.
         self._key = key  # The idempotency key, which is unrelated to a family's keys.
@@ -491,8 +494,10 @@ class Method(Generic[P, R]):
         ``owner`` identifies the caller, by default the current thread or task. If the object can be acquired, the
         command also names the caller's ``with`` block, so that the call is matched with the right grant.
         """
-        if self._name == CONFIGURE:  # A family's ``configure`` takes the constructor's arguments.
-            check_constructor_arguments(self._handle.concoord_info(), args)
+        if self._has_checks:
+            check_expected_class(self._handle)
+            if self._name == CONFIGURE:  # A family's ``configure`` takes the constructor's arguments.
+                check_constructor_arguments(self._handle.concoord_info(), args)
         owner = owner or current_owner()
         block = None
         if self._flags & _MAY_MEAN_GRANT:
@@ -845,6 +850,8 @@ class Handle(HandleBase, Reference, Generic[T]):
         """
         ensemble = self.concoord_connection().plan.ensemble
         is_recovered = ensemble != self._ensemble
+        if EXPECTED_CLASS in self._info.given:
+            info = replace(info, given={**info.given, EXPECTED_CLASS: self._info.given[EXPECTED_CLASS]})
         if info != self._info and (info.version >= self._info.version or is_recovered):
             self.concoord_become(Handle(self._ensemble_name, ensemble, info, self._counted_ref))
 

@@ -1,12 +1,14 @@
-"""``get_if_exists=True`` warns if the existing object has other arguments or another version of its class."""
+"""``get_if_exists=True`` and ``keyed()`` give the object that was described, or an error that says what to do."""
 
 from __future__ import annotations
 
-import warnings
+import asyncio
+import datetime as dt
+import pickle
+import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,51 +16,117 @@ import numpy as np
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.api.objects import creation, spread_families
-from concoord_ray.config import Config
-from tests.executor.state_machine.log import Log, result
+from concoord_ray.api.objects import requested_settings
+from concoord_ray.executor.state_machine.tables import groups
+from concoord_ray.protocol.batches import RULES_VERSION
+from concoord_ray.threadingobject import DSemaphore
+
+pytestmark = pytest.mark.usefixtures("concoord_local")
 
 
-@pytest.fixture(autouse=True)
-def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An ensemble in this process."""
-    caller = Log().open()
-    tracker = SimpleNamespace(tasks=SimpleNamespace(watch_caller=lambda _: None))
-    client = SimpleNamespace(call=lambda command: result(caller.ask(command)), tracker=tracker)
-    connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here", config=Config()))
-    monkeypatch.setattr(creation, "attach_or_init", lambda _: connection)
-    monkeypatch.setattr(spread_families, "has_ray", lambda: False)
-    monkeypatch.setattr("concoord_ray.api.ensembles.ensemble.has_ray", lambda: False)
-    monkeypatch.setattr(creation, "warn_of_libraries", lambda *_: None)
+def find(cls: Any, **options: Any) -> Any:
+    return cls.options(name="shared", get_if_exists=True, **options)
 
 
-def gpus(*args: Any, **kwargs: Any) -> Any:
-    return concoord.Semaphore.options(name="gpus", get_if_exists=True).remote(*args, **kwargs)
+@pytest.mark.parametrize("way", ["remote", "keyed"])
+@pytest.mark.parametrize(
+    ("cls", "setting", "first", "other", "method"),
+    [
+        (concoord.Semaphore, "value", 8, 2, "resize"),
+        (concoord.BoundedSemaphore, "value", 8, np.int64(2), "resize"),
+        (concoord.Semaphore, "holders_only", False, True, ""),
+        (concoord.RateLimiter, "rate", 5.0, 0.5, "set_rate"),
+        (concoord.WorkQueue, "max_attempts", None, 3, "configure"),
+        (concoord.WorkQueue, "visibility_timeout", 60, dt.timedelta(seconds=5), "configure"),
+        (concoord.PriorityQueue, "maxsize", np.int64(1), 2, ""),
+        (concoord.Barrier, "parties", 2, 3, ""),
+        (concoord.CountDownLatch, "count", 2, 3, ""),
+    ],
+)
+def test_another_setting_is_refused_until_the_object_has_had_it(
+    concoord_local, way, cls, setting, first, other, method
+):
+    get = getattr(find(cls), way)
+    handle = get(**{setting: first})
+    method = "configure" if way == "keyed" else method
+    advice = rf"concoord\.get\('shared'\)\.{method}\(" if method else "Use another name"
+    with pytest.raises(concoord.ObjectExists, match=f"exists with {setting}=.*{advice}"):
+        get(**{setting: other})
+    assert get(**{setting: first}) == handle  # A warning would be an error.
+    if method:
+        getattr(handle, method)(**{setting: other})
+        concoord_local.restart()
+        assert get(**{setting: other}) == get(**{setting: first}) == handle
 
 
-def test_get_if_exists_warns_of_other_arguments() -> None:
-    gpus(4)
-    with pytest.warns(
-        concoord.ArgumentsIgnored, match=r"'gpus' exists and was created with value=4; value=8 is ignored"
-    ):
-        gpus(8)
+def test_omitted_settings_and_equal_values_are_accepted():
+    gpus = find(concoord.Semaphore).remote(4)
+    assert gpus.acquire()
+    for arguments in {}, {"value": 4.0}, {"value": np.int32(4)}, {"holders_only": False}:
+        assert find(concoord.Semaphore).remote(**arguments) == gpus
 
 
-@pytest.mark.parametrize(("args", "kwargs"), [((4,), {}), ((), {"value": 4}), ((), {}), ((), {"holders_only": False})])
-def test_get_if_exists_does_not_warn_of_equal_arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    gpus(4)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        gpus(*args, **kwargs)
+def test_an_adaptive_rate_does_not_evict_the_values_that_workers_ask_for():
+    limiter = find(concoord.RateLimiter).remote(1)
+    limiter.set_rate(2)
+    find(concoord.RateLimiter).remote(2)
+    for rate in range(3, 100):
+        limiter.set_rate(rate)
+    assert [find(concoord.RateLimiter).remote(rate) for rate in (1, 2, 98, 99)] == [limiter] * 4
+    with pytest.raises(concoord.ObjectExists, match="rate=99, and not 3"):
+        find(concoord.RateLimiter).remote(3)
 
 
-def test_get_if_exists_warns_if_a_condition_has_another_lock() -> None:
+def test_the_slots_of_an_earlier_release_record_no_history(monkeypatch):
+    monkeypatch.setattr(groups, "TRACKS_SETTINGS_SINCE", RULES_VERSION + 1)
+    gpus = find(concoord.Semaphore).remote(1)
+    for value in 2, 3:
+        gpus.resize(value)
+    assert find(concoord.Semaphore).remote(1) == find(concoord.Semaphore).remote(3) == gpus
+    with pytest.raises(concoord.ObjectExists):
+        find(concoord.Semaphore).remote(2)
+
+
+def test_initial_contents_and_the_arguments_of_a_subclass_are_no_settings():
+    pool = concoord.replicated(type("Semaphore", (DSemaphore,), {"__module__": __name__}))
+    for cls in concoord.Counter, pool:
+        first = find(cls).remote(1)
+        with pytest.warns(concoord.ArgumentsIgnored):
+            assert find(cls).remote(2) == first
+        concoord.delete(first)
+
+
+def test_a_condition_is_refused_with_another_lock() -> None:
     locks = [concoord.Lock.options(name=name).remote() for name in ("one", "two")]
-    conditions = concoord.Condition.options(name="shared", get_if_exists=True)
-    conditions.remote(locks[0])
-    conditions.remote(locks[0])
-    with pytest.warns(concoord.ArgumentsIgnored, match="'two'"):
-        conditions.remote(locks[1])
+    assert find(concoord.Condition).remote(locks[0]) == find(concoord.Condition).remote(locks[0])
+    with pytest.raises(concoord.ObjectExists, match=r"'one'>, and not .*'two'"):
+        find(concoord.Condition).remote(locks[1])
+
+
+def test_a_family_is_refused_with_another_idle_ttl():
+    family = find(concoord.Counter, idle_ttl=5).keyed()
+    assert find(concoord.Counter, idle_ttl=5.0).keyed() == find(concoord.Counter).keyed() == family
+    with pytest.raises(concoord.ObjectExists, match=r"idle_ttl=5, and not 6\. That cannot be changed"):
+        find(concoord.Counter, idle_ttl=6).keyed()
+
+
+@pytest.mark.parametrize("way", ["remote", "keyed"])
+def test_another_ray_namespace_is_refused_if_both_are_explicit(concoord_local, monkeypatch, way):
+    def get(ray_namespace, name, **options):
+        context = SimpleNamespace(namespace=ray_namespace)
+        ray = SimpleNamespace(is_initialized=lambda: True, get_runtime_context=lambda: context)
+        monkeypatch.setattr(requested_settings, "ray", ray)
+        return getattr(concoord.Map.options(name=name, get_if_exists=True, **options), way)()
+
+    users = get("production", "users")
+    concoord_local.restart()
+    with pytest.raises(concoord.ObjectExists, match=r"'production'.* namespace='staging'.*concoord\.get\('users'\)"):
+        get("staging", "users")
+    assert get("staging", "users", namespace="staging") != users == concoord.get("users")
+    assert get("production", "users", namespace="shop") == get("staging", "users", namespace="shop")
+    for other in "serve", "concoord", str(uuid.uuid4()):
+        assert get(other, "users") == users
+        assert get(other, other) == get("staging", other)
 
 
 @dataclass
@@ -111,24 +179,67 @@ def test_a_class_cannot_be_decorated_again_with_another_name() -> None:
     assert sales.remote().name == "sales"
 
 
-def clerk(greeting: str) -> Any:
+def clerk(greeting: str, **options: Any) -> Any:
     """Return a class ``Clerk``; another greeting makes it an edited version."""
 
     class Clerk:
-        def greet(self) -> str:
+        async def greet(self) -> str:
+            await asyncio.sleep(0)
             return greeting
 
-    return concoord.replicated(Clerk).options(name="clerk", get_if_exists=True)
+    if greeting == "good day":
+        Clerk.bow = lambda _: "bows"
+    return concoord.replicated(Clerk, **options)
 
 
-def test_get_if_exists_warns_once_of_an_edited_class() -> None:
-    clerk("hello").remote()
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        clerk("hello").remote()
-    edited = clerk("good day")
-    place = rf"\(version \w+, {__file__}:\d+\)"
-    with pytest.warns(concoord.EditedClassWarning, match=rf"'clerk' exists.*{place} than the one here {place}") as told:
-        handles = [edited.remote() for _ in range(2)]
-    assert [Path(warning.filename) for warning in told] == [Path(__file__)]
-    assert handles[0] == handles[1]
+WAYS = {
+    "remote": lambda cls: find(cls).remote(),
+    "aio": lambda cls: asyncio.run(find(cls).aio()),
+    "keyed": lambda cls: find(cls).keyed()["ann"],
+    "pickled": lambda cls: pickle.loads(pickle.dumps(find(cls).remote())),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_handle_with_an_edited_class_refuses_calls_until_somebody_has_upgraded(way):
+    first = WAYS[way](clerk("hello"))
+    assert WAYS[way](clerk("hello")).greet() == "hello"
+    edited, never_deployed = WAYS[way](clerk("good day")), WAYS[way](clerk("hi"))
+    greet = edited.greet
+    assert not hasattr(never_deployed, "wave")  # This refreshes the handle.
+    for call in greet, greet.remote, greet.options(timeout=9), lambda: asyncio.run(greet.aio()), edited.bow:
+        with pytest.raises(concoord.ObjectExists, match=r"upgrade\('shared', Clerk\).*concoord\.get\('shared'\)"):
+            call()
+    assert first.greet() == "hello"
+
+    concoord.upgrade("shared", clerk("good day"))
+    assert (greet(), edited.bow()) == ("good day", "bows")
+    assert first.greet() == WAYS[way](clerk("hello")).greet() == "good day"  # An old worker.
+    with pytest.raises(concoord.ObjectExists):
+        never_deployed.greet()
+
+
+def test_the_handle_that_refuses_calls_can_be_upgraded_and_deleted():
+    find(clerk("hello")).remote()
+    edited = find(clerk("hi")).remote()
+    assert concoord.upgrade(edited, clerk("hi")).greet() == edited.greet() == "hi"
+    concoord.delete(find(clerk("bye")).remote())
+    assert not concoord.list_objects()
+
+
+def test_a_first_docstring_is_no_edit():
+    def version(docstring):
+        namespace = {"__name__": "__main__"}
+        exec(f"class Clerk:\n    def greet(self):\n        {docstring}\n        self.n = 1", namespace)
+        return find(concoord.replicated(namespace["Clerk"])).remote()
+
+    assert version("").greet() is version("'Greet.'").greet() is None
+
+
+def test_the_limit_of_the_decorator_is_deployed_like_an_edit():
+    find(clerk("hello", max_concurrency=1)).remote()
+    edited = find(clerk("hello", max_concurrency=2)).remote()
+    with pytest.raises(concoord.ObjectExists, match=r"another max_concurrency than 2.*concoord\.upgrade"):
+        edited.greet()
+    concoord.upgrade("shared", clerk("hello", max_concurrency=2))
+    assert edited.greet() == find(clerk("hello", max_concurrency=1)).remote().greet() == "hello"

@@ -185,7 +185,7 @@ def test_mistakes_are_refused_at_once(accounts: Any) -> None:
             mistake()
     with pytest.warns(concoord.ArgumentsIgnored):
         cls.options(name="accounts").keyed(5)
-    with pytest.warns(concoord.ArgumentsIgnored, match="idle_ttl=None; option idle_ttl=5 is ignored"):
+    with pytest.raises(concoord.ObjectExists, match="idle_ttl=None, and not 5"):
         cls.options(name="accounts", idle_ttl=5).keyed(100)
     assert accounts[3].balance() == 100
 
@@ -298,5 +298,6 @@ def test_configure_reaches_new_objects_and_leaves_own_settings(concoord_local: L
     concoord_local.advance(3)
     assert settings() == kept
     creator.keyed(3, burst=4)
-    with pytest.warns(concoord.ArgumentsIgnored, match="rate=3; rate=1 is ignored"):
-        creator.keyed(rate=1)
+    creator.keyed(rate=1)
+    with pytest.raises(concoord.ObjectExists, match="rate=3, and not 7"):
+        creator.keyed(rate=7)

@@ -244,8 +244,6 @@ def test_an_object_that_has_an_installed_class_by_value_keeps_getting_its_edits(
         assert _deploy(module).concoord_info().version == 1
 
         module = _reinstalled(module, _TILL.format(decorator="", release="the second"))
-        with pytest.warns(concoord.EditedClassWarning, match="created from another version"):
-            _deploy(module)
         till = _deploy(module)
         assert (till.release(), till.concoord_info().version) == ("the second", 2)
         assert not hasattr(module.Till, "remote")

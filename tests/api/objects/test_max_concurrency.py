@@ -170,12 +170,12 @@ def test_a_call_that_can_never_begin_is_reported(prices: Any) -> None:
     del refs
 
 
-def test_an_existing_object_gets_the_limit_by_an_upgrade_as_a_warning_advises(prices: Any) -> None:
+def test_an_existing_object_gets_the_limit_by_an_upgrade(prices: Any) -> None:
     AnyWallet.options(name="wallet").remote(prices)
     finding = OneAtATime.options(name="wallet", get_if_exists=True)
-    with pytest.warns(concoord.ArgumentsIgnored, match="has no limit; max_concurrency=1 is ignored"):
-        wallet = finding.remote(prices)
-    concoord.upgrade(wallet, OneAtATime)
+    with pytest.raises(concoord.ObjectExists, match="max_concurrency=None, and not 1"):
+        finding.remote(prices)
+    concoord.upgrade("wallet", OneAtATime)
     assert buy_thrice(finding.remote(prices), prices) == [40, 40, 40]
 
 
@@ -187,18 +187,18 @@ def test_concurrency_groups_are_refused_if_a_method_awaits() -> None:
 
 
 @pytest.mark.parametrize("is_family", [False, True])
-def test_a_higher_limit_is_ignored_with_a_warning_whose_advice_ends_a_stall(prices: Any, is_family: bool) -> None:
+def test_a_higher_limit_is_refused_with_advice_that_ends_a_stall(prices: Any, is_family: bool) -> None:
     def find(limit: int | None) -> Any:
         finding = AnyWallet.options(name="wallet", get_if_exists=True, max_concurrency=limit)
         return finding.keyed(prices) if is_family else finding.remote(prices)
 
     wallet = find(1)["ann"] if is_family else find(1)
     refs = [wallet.buy.remote(), wallet.add.remote(1)]
-    with pytest.warns(concoord.ArgumentsIgnored, match="has max_concurrency=1; max_concurrency=2 is ignored"):
-        handle = find(2)
-    concoord.upgrade(handle, AnyWallet.options(max_concurrency=2))
+    with pytest.raises(concoord.ObjectExists, match=r"max_concurrency=1, and not 2.*options\(max_concurrency=2\)"):
+        find(2)
+    concoord.upgrade("wallet", AnyWallet.options(max_concurrency=2))
     assert ray.get(refs[1], timeout=PATIENCE_S) == 101
-    assert find(2) == find(None)  # Neither warns.
+    assert find(2) == find(1) == find(None)
 
 
 def test_a_shipped_class_has_no_limit() -> None:
@@ -365,18 +365,16 @@ def test_terminate_fails_if_its_earlier_calls_go_on_without_their_caller(ensembl
     assert wallet.add(0) == 41
 
 
-def test_the_advice_for_an_edited_class_leaves_a_handle_whose_terminate_waits(prices: Any) -> None:
+def test_the_handle_for_an_edited_class_has_a_terminate_that_waits(prices: Any) -> None:
     def construct(self: Any, prices: Any) -> None:
         self.prices = prices
         self.coins = 100
 
     plain = type("Wallet", (), {"__init__": construct, "buy": lambda self: self.coins})
     replicated(plain).options(name="wallet").remote(prices)
-    with pytest.warns(concoord.EditedClassWarning) as caught:
-        handle = AnyWallet.options(name="wallet", get_if_exists=True).remote(prices)
-    script = {"concoord": concoord, "Wallet": Wallet, "handle": handle}
-    exec(str(caught[0].message).rpartition(": ")[2].rstrip("."), script)
-    refs = [script["handle"].buy.remote(), script["handle"].__ray_terminate__.remote()]
+    handle = AnyWallet.options(name="wallet", get_if_exists=True).remote(prices)
+    concoord.upgrade("wallet", Wallet)
+    refs = [handle.buy.remote(), handle.__ray_terminate__.remote()]
     prices.open()
     assert ray.get(refs, timeout=PATIENCE_S) == [40, None]
 

@@ -13,7 +13,7 @@ from concoord_ray.executor.state_machine.tables.answers import no_such_id
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import ListVersions, encode_message
+from concoord_ray.protocol.commands import OTHER_LIMIT, ListVersions, encode_message
 from concoord_ray.protocol.deployments import OWN_CLASS, HeldClass, ObjectVersions
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import TimedNotice
@@ -54,6 +54,7 @@ def list_versions(state: ReplicatedState, command: ListVersions) -> bytes | Answ
             classes=classes,
             variables=record.code.stored.initial_whole if command.with_stored else {},
             release=record.history.release,
+            limits=(record.max_concurrency, *map(int, record.settings_history.values_of(OTHER_LIMIT))),
             imported_packages={package_of(record.code.stored.full_name): imported} if imported else {},
         )
     )

@@ -19,6 +19,11 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name
 from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
+from concoord_ray.runtime.pickling.digests.object_settings import (
+    TRACKS_SETTINGS_SINCE,
+    settings_among,
+    with_plain_settings,
+)
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.state.probe_pickling import check_picklable
 from concoord_ray.runtime.safe_repr import identity
@@ -117,11 +122,15 @@ class KeyedObjects:
             return infos.get(identity(argument))
 
         texts = argument_texts(cls, args, kwargs, info_of)
+        rules_version = self._objects.effects.rules_version
+        if rules_version >= TRACKS_SETTINGS_SINCE:
+            texts = with_plain_settings(texts, settings_among(cls, args, kwargs))
         texts = with_default_texts(cls, texts)
         if IDLE_TTL in family.info.given:  # The family's ``idle_ttl`` is listed among the arguments, and stays.
             texts[IDLE_TTL] = family.info.given[IDLE_TTL]
         members = self.with_members(family.info.object_id)  # Existing keys remember their old template.
         template.replace(family.instance, [member.info.key_text for member in members if member is not family])
+        family.record_replaced_settings(rules_version)
         family.set_template(template, texts)
 
     def use_current_template(self, object_id: int) -> None:

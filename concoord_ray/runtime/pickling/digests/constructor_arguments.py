@@ -52,11 +52,15 @@ def argument_texts(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], inf
     """Return the texts of the given arguments, by parameter name. An argument that cannot be hashed is omitted."""
     if not args and not kwargs:
         return {}
+    return _texts_with_fields(arguments_by_name(cls, args, kwargs), info_of)
+
+
+def arguments_by_name(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a constructor by parameter name."""
     try:
-        given = dict(read_signature(cls).bind(*args, **kwargs).arguments)
+        return dict(read_signature(cls).bind(*args, **kwargs).arguments)
     except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
-        given = {"args": args, "kwargs": kwargs}
-    return _texts_with_fields(given, info_of)
+        return {"args": args, "kwargs": kwargs}
 
 
 def with_default_texts(cls: type, texts: dict[str, str]) -> dict[str, str]:
@@ -80,6 +84,11 @@ def default_texts(cls: type) -> dict[str, str]:
 def texts_differ(stored: str, text: str) -> bool:
     """Return whether two texts describe different values."""
     return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text)
+
+
+def is_hashed(text: str) -> bool:
+    """Return whether a text describes its value by a hash, rather than by its repr."""
+    return re.search(r" \(hash \w+\)$", text) is not None
 
 
 def is_field(name: str) -> bool:

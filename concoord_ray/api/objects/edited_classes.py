@@ -1,0 +1,71 @@
+"""Make the handle of ``get_if_exists`` refuse calls while its object runs another version of the class.
+
+Getting the handle must succeed, since a worker's next line is the ``upgrade`` that deploys its class.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.api.class_checks.library_classes import class_to_send
+from concoord_ray.api.names import or_default
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for
+from concoord_ray.api.objects.versions import has_had_class
+from concoord_ray.on_ray.caller.expected_class import EXPECTED_CLASS, Expectation
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.protocol.commands import OTHER_LIMIT, Create, MethodFlag, ObjectInfo, any_has, with_queueing
+from concoord_ray.protocol.deployments import OWN_CLASS
+from concoord_ray.runtime.class_members import is_builtin
+
+_ORDER = int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER)
+
+
+def may_be_edited(info: ObjectInfo, creation: Create) -> bool:
+    """Return whether the reply to a creation shows another class id, or another limit than the class needs."""
+    return info.about.class_id != creation.class_id or bool(_missing_limit(info, creation))
+
+
+def _missing_limit(info: ObjectInfo, creation: Create) -> int:
+    is_missing = OTHER_LIMIT in info.given and any_has(creation.methods, MethodFlag.SUSPENDS)
+    return creation.max_concurrency if is_missing else 0
+
+
+def expecting_class(handle: Handle[Any], cls: type, creation: Create) -> Handle[Any]:
+    """Return a handle that calls its object only once that has had this version of ``cls``. This may block."""
+    info = handle.concoord_info()
+    if is_builtin(cls) or not may_be_edited(info, creation):
+        return handle
+    limit = _missing_limit(info, creation)
+    has_class = has_had_class(handle, cls)
+    if has_class and not limit:
+        return handle
+    sent = class_to_send(cls, info.about.module)  # Older objects store a library's class by value.
+    about = encode_for_ensemble(sent).about
+    difference = (
+        f"another max_concurrency than {limit}"
+        if has_class
+        else f"another version of its class{_at(info.about.place)} than this program's{_at(about.place)}"
+    )
+    ensemble_name = handle.concoord_ensemble_name()
+    # Without this keyword, the advice would reach an object of the same name in the default ensemble.
+    keyword = "" if ensemble_name == or_default() else f", ensemble={ensemble_name!r}"
+    refusal = (
+        f"The {info.class_name} called {info.name!r} has {difference}, so the call was not sent. To deploy this "
+        f"program's class and keep the state, call concoord.upgrade({info.name!r}, {cls.__name__}{keyword}). To use "
+        f"the object as it is, write concoord.get({info.name!r}{keyword})."
+    )
+    expected = Expectation(refusal, (about.class_id, *fingerprints_for(sent)[OWN_CLASS]), limit, has_class)
+    # The handle makes calls only after the upgrade, so it has the methods that the object will have then.
+    methods = with_queueing(creation.methods, creation.max_concurrency)
+    if not creation.max_concurrency and any_has(info.methods, MethodFlag.LIMITED):  # The object keeps its limit.
+        order = next(iter(info.methods.values())) & _ORDER
+        methods = {name: flags & ~_ORDER | order for name, flags in with_queueing(methods, 1).items()}
+    declared = replace(info.about, waits=about.waits, in_caller=about.in_caller, stores=about.stores)
+    info = replace(info, methods=methods, about=declared, given={**info.given, EXPECTED_CLASS: expected.encode()})
+    return Handle(ensemble_name, handle.concoord_reference()[0], info)
+
+
+def _at(place: str) -> str:
+    return f" ({place})" if place else ""
