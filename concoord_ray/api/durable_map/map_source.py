@@ -18,10 +18,10 @@ from itertools import pairwise
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from concoord_ray.api.durable_map.map_code import hashes_of_code
 from concoord_ray.api.durable_map.map_hashes import NOT_PLAIN, as_comparable, is_service, is_users_module, unbound
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.pickling.class_versions.bytecode import changed_by, variables_of
+from concoord_ray.runtime.pickling.class_versions.code_fingerprints import hash_text, read_bytecode, source_in
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_behind, task_parts
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
@@ -83,7 +83,7 @@ class _SourceWalk:
             for name, hashes in self._hashes.items()
             if self._changed.isdisjoint(name.split("."))
         }
-        return hashes_of_code(self._code), variables
+        return _hashes_of_code(self._code), variables
 
     def add_variable(self, name: str, value: Any) -> None:
         """Hash a variable's value, and follow the code in it."""
@@ -203,6 +203,14 @@ class _SourceWalk:
                     self._add_code(function)
             if not functions:
                 self._add_attributes(cls.__name__, {name: member})
+
+
+def _hashes_of_code(parts: list[CodeType | str]) -> dict[str, bytes]:
+    """Hash a sequence of functions and names: by bytecode, and if possible by syntax, which no Python affects."""
+    bytecode = [part if isinstance(part, str) else read_bytecode(part) for part in parts]
+    syntax = [part if isinstance(part, str) else source_in(part, part.co_filename) for part in parts]
+    forms = {f"bytecode {sys.version_info.minor}": bytecode, "syntax": syntax}
+    return {kind: hash_text(repr(texts)) for kind, texts in forms.items() if all(texts)}
 
 
 def _is_dunder(name: str) -> bool:

@@ -123,7 +123,7 @@ def test_the_text_of_a_file_counts_only_if_it_is_the_code_that_runs(load, tmp_pa
 
 def test_the_hash_of_the_syntax_is_the_same_under_every_python(load):
     module = load("def score(x, *, y=1):\n    return [f'{x!r:>3}' for (a, b) in x[1:] if a is not None]")
-    assert source_of(module.score)[0]["syntax"].hex() == "cf3ff7cb2f4e2e7520d5ba0d92d17490"
+    assert source_of(module.score)[0]["syntax"].hex() == "8eac99065d4349055ae9b2259d6fe954"
 
 
 @pytest.mark.usefixtures("concoord_local")

@@ -54,12 +54,12 @@ _Reader = Callable[[CodeType], str]
 
 def fingerprints_of(code: Any) -> tuple[bytes, ...]:
     """Return the fingerprints of a class or function, which cover all by-value code and constants that it uses."""
-    return _fingerprints(code, (_read_bytecode, _read_source))
+    return _fingerprints(code, (read_bytecode, _read_source))
 
 
 def received_fingerprints(code: Any) -> tuple[bytes, ...]:
     """Return the fingerprints of an unpickled class or function, whose files may have been edited since it was sent."""
-    return _fingerprints(code, (_read_bytecode, _read_attached_lines))
+    return _fingerprints(code, (read_bytecode, _read_attached_lines))
 
 
 def _fingerprints(code: Any, readers: Iterable[_Reader]) -> tuple[bytes, ...]:
@@ -153,7 +153,7 @@ def hash_text(text: str) -> bytes:
 # The ways to read a function.
 
 
-def _read_bytecode(code: CodeType) -> str:
+def read_bytecode(code: CodeType) -> str:
     """Return a function's instructions, with each constant in place of its number, which a docstring may shift."""
     return _ordered_text((comparison_key(code), _signature(code)))
 
@@ -171,11 +171,12 @@ def _ordered_text(value: Any) -> str:
 
 def _read_source(code: CodeType) -> str:
     """Return a function's syntax tree, which no compiler affects. Without the source, return its bytecode."""
-    return _source_in(code, code.co_filename) or _read_bytecode(code)
+    return source_in(code, code.co_filename) or read_bytecode(code)
 
 
 @lru_cache(maxsize=4096)
-def _source_in(code: CodeType, file: str) -> str:
+def source_in(code: CodeType, file: str) -> str:
+    """Return the syntax tree of a function in ``file``; empty if no text there compiles to its bytecode."""
     linecache.checkcache(file)
     source = attached_source(code) or find_source(code)
     if source is None:
@@ -217,7 +218,7 @@ def _read_attached_lines(code: CodeType) -> str:
     """
     positions = getattr(CodeType, "co_positions", None)
     if positions is None or not has_source(code):
-        return _read_bytecode(code)
+        return read_bytecode(code)
     parts = []
     for inner in nested_code(code):
         texts = dict(inner.co_consts[-1][1]) if has_source(inner) else {}
@@ -226,7 +227,7 @@ def _read_attached_lines(code: CodeType) -> str:
             if line and column is not None and end_column:
                 columns[line] = min(column, columns.get(line, column))
         if not columns or not all(texts.get(line) for line in columns):
-            return _read_bytecode(code)
+            return read_bytecode(code)
         lines = sorted((line - code.co_firstlineno, column, texts[line]) for line, column in columns.items())
         # The text may be of a file that was edited after its import, so the bytecode must agree with it.
         constants = frozenset(comparison_key(each) for each in inner.co_consts[:-1] if type(each) is not CodeType)
