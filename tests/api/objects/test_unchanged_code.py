@@ -127,3 +127,14 @@ def test_what_pydantic_adds_to_a_model_makes_no_new_version(release: Release, na
     shop.Price.model_computed_fields = {}  # As releases before 2.10 did.
     till = shop.Till.options(name=name).remote()
     assert concoord.upgrade(till, release(TILL).Till, _fails).concoord_info().version == 1
+
+
+@names
+def test_the_methods_of_a_script_count(concoord_local: LocalEnsemble, name: str | None) -> None:
+    def run_script(price: int) -> Any:
+        namespace: dict[str, Any] = {"__name__": "__main__"}
+        exec(f"class Till:\n    def price(self): return {price}", namespace)
+        return concoord.replicated(namespace["Till"])
+
+    till = run_script(1).options(name=name).remote()
+    assert concoord.upgrade(till, run_script(2)).price() == 2

@@ -35,12 +35,12 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     members_to_hash,
     used_globals,
 )
-from concoord_ray.runtime.pickling.class_versions.pydantic_models import is_model
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import has_schema
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import register_if_by_value
 from concoord_ray.runtime.safe_repr import type_name
 
 #: The attributes that some releases of pydantic give to every model. ``declarations_of`` covers what they say.
-_OF_PYDANTIC = frozenset({"model_fields", "model_computed_fields", "model_post_init"})
+_OF_PYDANTIC = frozenset({"model_fields", "model_computed_fields"})
 #: The methods that ``@dataclass`` generates, and the options of a class and of a field that decide what they do.
 _OF_DATACLASS = frozenset(
     f"__{name}__" for name in ("init", "repr", "eq", "hash", "lt", "le", "gt", "ge", "setattr", "delattr")
@@ -67,9 +67,14 @@ def _fingerprints(code: Any, readers: Iterable[_Reader]) -> tuple[bytes, ...]:
 
 
 def is_library_function(function: FunctionType) -> bool:
-    """Return whether a library has defined a function, such as a wrapper that carries the name of the user's."""
-    module = sys.modules.get(str(function.__globals__.get("__name__")))
-    return module is not None and not goes_by_value(module)
+    """Return whether a function is this package's, or a library's wrapper that carries the name of another function."""
+    package = _package_of(function)
+    is_wrapper = package != str(function.__module__).partition(".")[0]
+    return package == PACKAGE or (is_wrapper and package in sys.modules and not register_if_by_value(package))
+
+
+def _package_of(function: FunctionType) -> str:
+    return str(function.__globals__.get("__name__")).partition(".")[0]
 
 
 class _WrittenGraph(CodeGraph):
@@ -114,8 +119,8 @@ class _WrittenGraph(CodeGraph):
 def _class_content(cls: type) -> list[Any]:
     """Return the values to hash for a class, without what ``@dataclass`` and pydantic have derived from them."""
     members = members_to_hash(cls)
-    if is_model(cls):
-        members = {name: member for name, member in members.items() if name not in _OF_PYDANTIC or _is_users(member)}
+    if has_schema(cls):
+        members = {name: member for name, member in members.items() if not _is_of_pydantic(name, member)}
     if "__dataclass_params__" in vars(cls):
         fields = vars(cls)["__dataclass_fields__"].values()
         members["__dataclass_fields__"] = [_options_of(field, _FIELD_OPTIONS) for field in fields]
@@ -129,14 +134,16 @@ def _options_of(holder: Any, names: Iterable[str]) -> list[Any]:
     return [(name, option) for name in names if (option := getattr(holder, name)) is not dataclasses.MISSING]
 
 
-def _is_users(member: Any) -> bool:
-    return any(not is_library_function(function) for function in functions_in(member))
+def _is_of_pydantic(name: str, member: Any) -> bool:
+    """Return whether pydantic has added a member to a class. A wrapper around the user's method is not such a one."""
+    functions = list(functions_in(member))
+    return all(_package_of(function) == "pydantic" for function in functions) if functions else name in _OF_PYDANTIC
 
 
 def _is_generated(cls: type, name: str, member: Any) -> bool:
     """Return whether ``@dataclass`` has generated a member of a class."""
     if name == "__replace__":  # From Python 3.13 on.
-        return not _is_users(member)
+        return getattr(member, "__module__", None) == "dataclasses"
     function = next(functions_in(member), None) if name in _OF_DATACLASS else None
     if function is None:
         return False
