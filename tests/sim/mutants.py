@@ -385,10 +385,10 @@ def _appends_later(original: Any, self: Journal, *arguments: Any) -> None:
     asyncio.get_running_loop().call_later(0.05, original, self, *arguments)
 
 
-@mutant(Journal, "is_safe", Kind.FULL, "AnswersAreDurable", seeds=50)
-def _is_always_safe(self: Journal) -> bool:
+@mutant(Journal, "_update_safety", Kind.FULL, "AnswersAreDurable", seeds=50)
+def _is_always_safe(self: Journal, *, has_files: bool) -> None:
     """An acceptor with a full disk answers from its memory."""
-    return True
+    self._has_files = has_files
 
 
 @mutant(NodeDisk, "temp_dir", Kind.FULL, "AnswersAreDurable", seeds=50)

@@ -129,6 +129,8 @@ class Journal:
         self._needs_rewrite = False
         #: Whether the log and the tail are both at their paths, as far as is known.
         self._has_files = True
+        #: Whether all records would survive this process. Only then may replies rely on them.
+        self.is_safe = True
         #: Whether the next job is to compact the log into a new file. A truncation beyond ``_compact_at`` sets this.
         self._wants_segment = False
         self._compact_at = limits.growth_bytes
@@ -154,11 +156,6 @@ class Journal:
         """The reason why the records do not reach the disk at the moment; empty if they do."""
         return self._temp_dir.fault
 
-    @property
-    def is_safe(self) -> bool:
-        """Whether all records would survive this process. Only then may replies rely on them."""
-        return self._tail.end == self._end and self._has_files
-
     def load(self) -> list[Record]:
         """Return the records that the journal had when it was opened, in the order of writing. Call this only once."""
         records = self._loaded
@@ -171,20 +168,15 @@ class Journal:
         ``all_records`` returns the acceptor's full state, these records included. It is needed to compact the log after
         a truncation, or to rewrite a log that was removed.
         """
-        tail = self._tail
-        is_next_in_tail = tail.end == self._end
         start, remainder, end = frame_of(records, self._end)  # In two parts, to avoid copying a large vote.
         self._end = end
         self._backlog += start, remainder
         if end > self._compact_at and any(type(record) is Truncated for record in records):
             self._wants_segment = True  # The next job compacts the log into a new segment file.
-        if not is_next_in_tail:
-            return
-        if 4 * (end - self._written) > tail.size_bytes:  # A quarter of the ring is not in the file yet.
-            self._drain_ring(all_records)
-            if tail.end == end or end - self._written > tail.size_bytes:  # The file has the frame, or it does not fit.
-                return
-        tail.add(start, remainder, end)  # Last, since this may overwrite frames that had to be drained first.
+        if self.is_safe and 4 * (end - self._written) <= self._tail.size_bytes:  # At most a quarter is unwritten.
+            self._tail.add(start, remainder, end)
+        else:
+            self._drain_and_add(start, remainder, all_records)
 
     def tick(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Write the backlog, check the files, and retry failed jobs. Call it a few times a second."""
@@ -210,7 +202,7 @@ class Journal:
         except (OSError, StorageError) as error:
             self._temp_dir.failed(error)
             self._needs_rewrite = True
-            self._has_files = False
+            self._update_safety(has_files=False)
 
     def _begin_tail(self) -> None:
         """Create the tail's file. If shared memory has no space, fall back permanently to the journal's directory."""
@@ -249,6 +241,19 @@ class Journal:
         self._plan_segment()  # Compute the position at which to compact next.
         self._tail.move_to(self._end)  # Replies may rely on these records from now on, even if none did before.
         return True
+
+    def _drain_and_add(self, start: bytes, remainder: bytes, all_records: Callable[[], Iterable[Record]]) -> None:
+        """Add the newest frame to the tail, if the tail has all earlier frames and the disk makes room for it."""
+        tail = self._tail
+        if tail.end + len(start) + len(remainder) == self._end:
+            self._drain_ring(all_records)
+            if tail.end < self._end <= self._written + tail.size_bytes:  # The file lacks the frame, and it fits.
+                tail.add(start, remainder, self._end)
+        self._update_safety(has_files=self._has_files)
+
+    def _update_safety(self, *, has_files: bool) -> None:
+        self._has_files = has_files
+        self.is_safe = has_files and self._tail.end == self._end
 
     def _drain_ring(self, all_records: Callable[[], Iterable[Record]]) -> None:
         """Keep the thread draining the ring. If the newest frame would overwrite unwritten frames, wait for the thread.
@@ -321,7 +326,7 @@ class Journal:
         self._temp_dir.failed(error)
         if not self._file.log.is_open:  # Its files were removed, or a rewrite has failed.
             self._needs_rewrite = True
-            self._has_files = False
+            self._update_safety(has_files=False)
         if job.begins_segment:
             self._rewrite_at_s = min(self._check_at_s, time.monotonic() + _RETRY_S)
         return self._needs_rewrite and not job.begins_segment
@@ -340,9 +345,9 @@ class Journal:
         try:
             # Recreate the tail's file if it is missing. That is safe only now that a job has found the directory locked
             # by this process, since the tail's path is derived from the directory's.
-            self._has_files = False
+            self._update_safety(has_files=False)
             self._tail.persist()
-            self._has_files = True
+            self._update_safety(has_files=True)
             is_enlarged = self._tail.size_bytes > self._limits.ring_bytes
             has_caught_up = 2 * (self._end - self._written) <= self._limits.ring_bytes
             if is_enlarged and has_caught_up:
