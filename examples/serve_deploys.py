@@ -56,14 +56,14 @@ BILLS = {1: 10, 2: 7, 3: 14, 4: 14, 5: 10}  # What each release charges for that
 
 @serve.deployment(ray_actor_options={"num_cpus": 0}, health_check_period_s=1, graceful_shutdown_wait_loop_s=0.5)
 class Api:
-    def __init__(self, release: int) -> None:
+    def __init__(self, release: int, ensemble: str) -> None:
         with tempfile.TemporaryDirectory() as folder:  # This stands in for the release's container image.
             Path(folder, "billing.py").write_text(SOURCES[release], encoding="utf-8")
             sys.path.insert(0, folder)
             self.billing = billing = importlib.import_module("billing")
 
-            billing.Ledger.options(name="ledger", get_if_exists=True).remote()
-            self.ledger = concoord.upgrade("ledger", billing.Ledger, billing.migrate, release=release)
+            ledger = billing.Ledger.options(name="ledger", get_if_exists=True, ensemble=ensemble).remote()
+            self.ledger = concoord.upgrade(ledger, billing.Ledger, billing.migrate, release=release)
 
     async def bill(self, tokens: int) -> int:
         return await self.ledger.bill.aio(self.billing.Usage(tokens))
@@ -73,7 +73,8 @@ class Api:
 
 
 def deploy(release: int, name: str = "api") -> serve.handle.DeploymentHandle:
-    return serve.run(Api.bind(release), name=name, route_prefix=None, logging_config={"enable_access_log": False})
+    application = Api.bind(release, ensemble.name)
+    return serve.run(application, name=name, route_prefix=None, logging_config={"enable_access_log": False})
 
 
 def send_requests() -> list[bool]:
@@ -95,7 +96,7 @@ def restart_old_replica() -> int:
     return straggler.bill.remote(TOKENS).result(timeout_s=200)
 
 
-concoord.init()
+ensemble = concoord.init()
 serve.start(proxy_location="Disabled")
 api, straggler = deploy(1), deploy(1, name="straggler")
 live, stop = [1], threading.Event()
