@@ -123,7 +123,9 @@ def _class_content(cls: type) -> list[Any]:
         members = {name: member for name, member in members.items() if not _is_of_pydantic(name, member)}
     if "__dataclass_params__" in vars(cls):
         fields = vars(cls)["__dataclass_fields__"].values()
-        members["__dataclass_fields__"] = [_options_of(field, _FIELD_OPTIONS) for field in fields]
+        # pydantic modifies the ``Field`` that is a default, and ``declarations_of`` covers it.
+        options = [option for option in _FIELD_OPTIONS if option != "default" or not has_schema(cls)]
+        members["__dataclass_fields__"] = [_options_of(field, options) for field in fields]
         members["__dataclass_params__"] = _options_of(vars(cls)["__dataclass_params__"], _DATACLASS_OPTIONS)
         members = {name: member for name, member in members.items() if not _is_generated(cls, name, member)}
     names = sorted(members)
