@@ -193,7 +193,7 @@ def test_an_unchanged_job_gets_the_upgraded_task_and_keeps_its_refs(ensemble: Lo
 
     job = load(1)["Job"].options(name="job").remote(str(tmp_path / "open"))
     new = load(2)
-    concoord.upgrade(job, new["Job"])
+    concoord.upgrade(job, new["Job"], check=False)  # The edited task keeps its old code.
     (tmp_path / "open").touch()
     assert ray.get(job.result.remote(), timeout=60) == [("opened", 2), ("opened", 1, 1)]
 

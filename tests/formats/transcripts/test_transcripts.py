@@ -36,11 +36,14 @@ GOLDEN = _golden_stories()
 _QUICK = [(file, story) for file, story in GOLDEN if file.startswith(f"{LAST_RELEASE}-") and "durable_map" not in story]
 #: Before 1.0.0rc5, a map returned the old results of changed items, with a warning.
 _CHANGED_ITEMS = re.compile(r"(durable_map\(.* key=.*\n)    returns .*\n    logs: WARNING\n")
+#: And an upgrade to an earlier class did nothing, with a warning.
+_EARLIER_CLASS = re.compile(r"(upgrade\(shop, Shop, migrate\)\n)    returns .*\n    warns: EditedClassWarning\n")
 
 
 def read(file: str, story: str) -> tuple[bytes, str]:
     with zipfile.ZipFile(FOLDER / file) as golden:
         transcript = golden.read(f"{story}.txt").decode()
+        transcript = _EARLIER_CLASS.sub(r"\1    raises UpgradeRefused\n", transcript)
         return golden.read(f"{story}.backup"), _CHANGED_ITEMS.sub(r"\1    raises ObjectExists\n", transcript)
 
 
