@@ -55,6 +55,9 @@ def find_aws_settings(bucket: str) -> AwsSettings:
         raise
     except Exception as error:  # A profile may log in through any service or program, and each has its own errors.
         raise LoginFailed(f"the AWS settings cannot be used: {error}", is_transient=_is_transient(error)) from None
+    if (ignored := os.environ.get("AWS_ENDPOINT")) and not url.startswith(ignored.rstrip("/")):
+        # Other S3 clients read this variable. Ignoring it would send the data to Amazon instead.
+        raise LoginFailed("boto3 does not read AWS_ENDPOINT. Set AWS_ENDPOINT_URL instead", is_transient=False)
     # With ``virtual_hosted_style_request``, ``obstore`` adds no bucket to the endpoint. But no argument overrides the
     # variable, whose URL has no bucket. boto3 has then used that URL too.
     store = {"endpoint": url, "virtual_hosted_style_request": not os.environ.get("AWS_ENDPOINT_URL_S3")}

@@ -20,6 +20,7 @@ from concoord_ray.storage.archive.aws_settings import find_aws_settings
 from concoord_ray.storage.archive.bucket import Bucket, retrying_until
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import RunInfo
+from concoord_ray.storage.archive.store_errors import LoginFailed
 from tests.support.cloud import Cloud, mock_cloud
 
 PROFILE = "[profile work]\naws_access_key_id = profile\naws_secret_access_key = x\n"
@@ -83,6 +84,15 @@ def test_a_profile_gives_the_endpoint_for_the_keys_of_the_environment(cloud: Clo
     env.setenv("AWS_PROFILE", "mistyped")
     with pytest.raises(ArchiveUnavailable, match=r"the AWS settings cannot be used.*mistyped"):
         patient("s3://team").get("key")
+
+
+def test_an_endpoint_that_boto3_would_ignore_is_refused(cloud: Cloud, env: pytest.MonkeyPatch) -> None:
+    use_profile(env, PROFILE)
+    env.setenv("AWS_ENDPOINT", cloud.url)
+    assert find_aws_settings("team").store["endpoint"] == f"{cloud.url}/team"
+    env.delenv("AWS_ENDPOINT_URL")
+    with pytest.raises(LoginFailed, match="Set AWS_ENDPOINT_URL instead"):
+        find_aws_settings("team")
 
 
 def test_the_endpoint_for_s3_may_be_plain_http(cloud: Cloud, env: pytest.MonkeyPatch) -> None:
