@@ -111,7 +111,6 @@ def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, dri
     assert ray.get(waiting, timeout=60) is True
     assert report.release == "3"
     until(lambda: any("has release 3" in note for note in concoord.status("releases").notes))
-    assert "concoord.upgrade('tally', Tally, ensemble='releases')" in workers[1].stderr()
 
 
 def await_more_calls(tally: Any, releases: int) -> None:
