@@ -21,7 +21,7 @@ from concoord_ray.runtime.pickling.digests.constructor_arguments import differin
 
 
 class EditedClassWarning(UserWarning):
-    """An existing object has a different version of its class, and keeps running that code until ``upgrade``."""
+    """A warning that an upgrade has left suspended calls with their old code, or has cancelled them."""
 
 
 class ArgumentsIgnored(UserWarning):
