@@ -17,6 +17,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.api.objects import requested_settings
+from concoord_ray.executor.state_machine.lifecycle import object_creation
 from concoord_ray.executor.state_machine.tables import groups
 from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.threadingobject import DSemaphore
@@ -225,6 +226,16 @@ def test_the_handle_that_refuses_calls_can_be_upgraded_and_deleted():
     assert concoord.upgrade(edited, clerk("hi")).greet() == edited.greet() == "hi"
     concoord.delete(find(clerk("bye")).remote())
     assert not concoord.list_objects()
+
+
+def test_rays_copy_of_a_class_that_a_function_has_defined_finds_its_object(monkeypatch):
+    cls = clerk("hello")
+    handle = find(cls).remote()
+    cls.__qualname__ = "Clerk"  # As after Ray has sent the class to a worker.
+    assert find(cls).remote() == handle
+    monkeypatch.setattr(object_creation, "_KNOWS_CLASS_BY_ID_SINCE", RULES_VERSION + 1)
+    with pytest.raises(concoord.ObjectExists, match="is a "):
+        find(cls).remote()
 
 
 def test_a_first_docstring_is_no_edit():
