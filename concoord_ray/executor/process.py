@@ -29,7 +29,7 @@ import msgspec
 from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.executor.sandbox.captured_stdout import capture_output
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
-from concoord_ray.executor.sandbox.side_effects import warn_of_side_effects
+from concoord_ray.executor.sandbox.side_effects import watch_side_effects
 from concoord_ray.interpreter.allocator import retain_until_trimmed
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.execution_marker import MARKER, SIZE_BYTES
@@ -171,7 +171,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
         # Any forked child closes its parent's socket, and stops writing to its parent's marker.
         os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Forks rebind ``connection``.
-        warn_of_side_effects(handler.machine)
+        watch_side_effects(handler.machine)
         gc.freeze()  # Later collections need not scan the objects from start-up.
         gc.callbacks.append(_on_gc)  # The marker then shows whether a crash happened in a finalizer.
         while True:

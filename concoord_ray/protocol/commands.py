@@ -18,6 +18,7 @@ from concoord_ray.protocol.callers import BlockId, CallSite, Creator, JobEnviron
 from concoord_ray.protocol.deployments import Deployment, Fingerprints
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
+from concoord_ray.protocol.sandboxing import DEFAULT_SANDBOXING, Sandboxing
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -95,15 +96,29 @@ class MethodFlag(IntFlag):
     NEEDS_TIME = 1 << 16
     #: Is a read that seems to write a file. Its client retries it only after a failure.
     MAY_SAVE = 1 << 17
-    #: Is a read that seems to change a value, as by filling a memo.
+    #: Is a read that seems to change a value, as by filling a memo. See ``needs_log``.
     MAY_CHANGE = 1 << 18
     #: Belongs to a built-in lock or condition, whose lock arguments are the lock objects themselves, not handles.
     SHARES_LOCKS = 1 << 19
     #: Belongs to an object with ``max_concurrency``.
     LIMITED = 1 << 20
+    #: Keeps its argument in a library's variable, so a strict object refuses it. The last line of its help says why.
+    LOSES_STATE = 1 << 24
+    #: With ``LOSES_STATE``: only if a property has chosen the library's variable, and not an attribute.
+    IF_SHARED = 1 << 25
 
 
 _SHARES_LOCKS = int(MethodFlag.SHARES_LOCKS)
+_MAY_CHANGE = int(MethodFlag.MAY_CHANGE)
+_WAYS_TO_WRITE = _MAY_CHANGE | int(MethodFlag.MAY_SAVE)
+
+
+def needs_log(flags: int) -> bool:
+    """Return whether a ``@readonly`` method goes through the log, since only the leader would have its changes.
+
+    One that seems to save a file does not, since every replica would then save it.
+    """
+    return flags & _WAYS_TO_WRITE == _MAY_CHANGE
 
 
 def shares_locks(methods: dict[str, int]) -> bool:
@@ -345,6 +360,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     fingerprints: dict[str, Fingerprints] = {}
     #: The texts of the settings that an existing object must have, or have had, by their names in ``given``.
     settings: dict[str, str] = {}
+    #: The object's time zone, and what its code is refused at run time.
+    sandboxing: Sandboxing = DEFAULT_SANDBOXING
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
@@ -400,6 +417,10 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     deployment: Deployment | None = None
     #: The user's build number or version, which ``packaging`` can order; empty for none.
     release: str = ""
+    #: The object's new ``Sandboxing.time_zone``, which applies after ``migrate``. With None it keeps its zone.
+    time_zone: str | None = None
+    #: Whether the class has opted out of refusals for nondeterminism, which ends ``Sandboxing.is_strict``.
+    is_lenient: bool = False
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):

@@ -58,6 +58,9 @@ ADDITIONS: dict[str, Addition] = {
     "Set.add_if_absent": Addition("1.0.0rc5", "Set.add_if_absent"),
     "Create.settings": Addition("1.0.0rc5", ""),  # The caller then gets the warning ``ArgumentsIgnored``.
     "Creator.namespace": Addition("1.0.0rc5", ""),
+    "Create.sandboxing": Addition("1.0.0rc5", ""),
+    "Upgrade.time_zone": Addition("1.0.0rc5", "upgrade(local_time_zone=True)"),
+    "Upgrade.is_lenient": Addition("1.0.0rc5", ""),
 }
 
 

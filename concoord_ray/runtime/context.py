@@ -23,6 +23,7 @@ from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import Call, CallKey, ObjectInfo
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.protocol.sandboxing import Sandboxing
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import user_defined_hash
 
@@ -608,6 +609,9 @@ class Effects(Protocol):
     def clock_ahead_ns(self, object_id: int) -> int:
         """Return how far the clocks of an object's code are ahead of ``time_ns`` and ``wall_ns``."""
 
+    def sandboxing(self, object_id: int) -> Sandboxing:
+        """Return the sandbox's settings for an object's code."""
+
     def may_store(self) -> bool:
         """Return whether a cache of ``functools`` may store a result now. A read may raise NeedsLog instead."""
 
@@ -630,7 +634,7 @@ class Effects(Protocol):
         """Draw the hash of an object that is hashed for the first time; None if other replicas do not hash it."""
 
     def may_write(self, read: CallContext) -> bool:
-        """Return whether a ``@readonly`` method seems to write a file, or to change a value."""
+        """Return whether a ``@readonly`` method seems to write a file."""
 
     def check_writable(self) -> None:
         """Raise TypeError during a read. A primitive calls this before it modifies its state."""

@@ -67,7 +67,7 @@ class ReadOnlyEffects(Effects):
     time_ns, wall_ns = map(_tracked_clock, ("time_ns", "wall_ns"))
     clock_ahead_ns, caches, can_snapshot = map(_delegated, ("clock_ahead_ns", "caches", "can_snapshot"))
     find_object, has_had_method, ensemble_id = map(_delegated, ("find_object", "has_had_method", "ensemble_id"))
-    keeps_variable, may_write = map(_delegated, ("keeps_variable", "may_write"))
+    keeps_variable, may_write, sandboxing = map(_delegated, ("keeps_variable", "may_write", "sandboxing"))
     describe, is_object, copy, named = map(_delegated, ("describe", "is_object", "copy", "named"))
 
     def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
@@ -158,8 +158,8 @@ class ReadEffects(ReadOnlyEffects):
         """Handle a read's first hash of ``obj``, whose deterministic hash (its *number*) only the log can supply.
 
         Normally the read is aborted, and retried through the log. That is unsafe if the method seems to write a file,
-        which every replica would then do, or to change a value, which the abort would leave half-changed. For such a
-        read, return None, which makes ``obj`` hash by its address.
+        which every replica would then do. For such a read, return None, which makes ``obj`` hash by its
+        address.
 
         After the read, the keys in the state are rehashed, which calls this method again. If the read has stored
         ``obj`` as a key, return its address as its permanent number, so that lookups still find the key.

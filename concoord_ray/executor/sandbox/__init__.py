@@ -9,9 +9,11 @@
    the real function (``sandbox_scope``).
 3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
    ``on_user_code``, that seeds them before each piece of user code (``library_generators``). The core itself patches
-   nothing.
+   nothing. A constructor's own seed would not last, so ``unused_seeds`` refuses it.
+4. Local time is that of the object's creator (``local_time``, ``protocol.sandboxing``).
 
-**A library that uses files, connects or starts programs** does so on every replica, and ``side_effects`` warns of it.
+**A library that uses files, connects or starts programs** does so on every replica, and ``side_effects`` refuses
+that, or warns of it.
 
 **What a method prints or logs** goes to its caller (``captured_stdout``, ``log_records``).
 

@@ -1,33 +1,41 @@
 """Deterministic replacements for the functions of ``time`` and ``datetime``, as replicated code sees them.
 
 The wall clock is that of ``concoord.now()``, and the monotonic clocks are ensemble time. Both stand still during a
-call, and are later in the next call. The local time zone is UTC, since the replicas may be in different zones.
+call, and are later in the next call. The local time zone is the object's own (``local_time``).
 
 Each replacement takes the call, the real function, and then that function's own arguments.
 """
 
 from __future__ import annotations
 
-import calendar
 import gc
 import time
 from collections.abc import Callable, Iterator
-from datetime import date, datetime, timezone, tzinfo
+from datetime import date, datetime, tzinfo
 from functools import partial
 from types import BuiltinFunctionType, ClassMethodDescriptorType, MethodType
 from typing import Any
 
+from concoord_ray.executor.sandbox.local_time import (
+    UTC,
+    ZoneConstants,
+    aware_time,
+    fixed_zone,
+    localtime,
+    mktime,
+    naive_time,
+    zone_of,
+)
 from concoord_ray.executor.sandbox.sandbox_scope import calling_code
 from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.runtime.context import CallContext
 
-_UTC = timezone.utc
 _from_timestamp = vars(datetime)["fromtimestamp"]
 
 
-def _in_utc(call: CallContext, seconds: float | None) -> time.struct_time:
-    return time.gmtime(call.wall_ns / 1e9 if seconds is None else seconds)
+def _local(call: CallContext, seconds: float | None) -> time.struct_time:
+    return localtime(zone_of(call), call.wall_ns / 1e9 if seconds is None else seconds)
 
 
 def _gmtime(call: CallContext, real: Any, seconds: float | None = None, /) -> Any:
@@ -41,37 +49,39 @@ _TIME: dict[str, Callable[..., Any]] = {
     **dict.fromkeys(("monotonic", "perf_counter"), lambda call, _: (call.monotonic_ns + UPTIME_NS) / 1e9),
     **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda call, _: call.monotonic_ns + UPTIME_NS),
     "gmtime": _gmtime,
-    "localtime": lambda call, _, seconds=None: _in_utc(call, seconds),
-    "ctime": lambda call, _, seconds=None: time.asctime(_in_utc(call, seconds)),
-    "asctime": lambda call, real, fields=None: real(fields or _in_utc(call, None)),
-    "strftime": lambda call, real, form, fields=None: real(form, fields or _in_utc(call, None)),
-    "mktime": lambda _call, _, fields: float(calendar.timegm(fields)),
+    "localtime": lambda call, _, seconds=None: _local(call, seconds),
+    "ctime": lambda call, _, seconds=None: time.asctime(_local(call, seconds)),
+    "asctime": lambda call, real, fields=None: real(fields or _local(call, None)),
+    "strftime": lambda call, real, form, fields=None: real(form, fields or _local(call, None)),
+    "mktime": lambda call, _, fields: mktime(zone_of(call), fields),
 }
 
 
-def _fromtimestamp(_call: CallContext, _: Any, cls: type[datetime], timestamp: float, tz: tzinfo | None = None) -> Any:
-    moment = _from_timestamp(cls, timestamp, _UTC if tz is None else tz)
-    return moment.replace(tzinfo=None) if tz is None else moment
+def _fromtimestamp(call: CallContext, _: Any, cls: type[datetime], timestamp: float, tz: tzinfo | None = None) -> Any:
+    return naive_time(zone_of(call), cls, timestamp) if tz is None else _from_timestamp(cls, timestamp, tz)
 
 
 def _now(call: CallContext, real: Any, cls: type[datetime], tz: tzinfo | None = None) -> Any:
     return _fromtimestamp(call, real, cls, call.wall_ns // 1000 / 1e6, tz)
 
 
-def _aware(moment: datetime) -> datetime:
-    """Return a naive time as one in UTC, and any other unchanged."""
-    return datetime.replace(moment, tzinfo=_UTC) if moment.utcoffset() is None else moment
+def _astimezone(call: CallContext, real: Any, moment: datetime, tz: tzinfo | None = None) -> Any:
+    zone = zone_of(call)
+    moment = aware_time(zone, moment)
+    if tz is None:
+        tz = UTC if zone is UTC else fixed_zone(zone, _REAL[datetime, "timestamp"](moment))
+    return real(moment, tz)
 
 
 #: The replacements for methods. After the real method they take the class or the instance.
 _METHODS: dict[tuple[type, str], Callable[..., Any]] = {
     (datetime, "now"): _now,
-    (datetime, "utcnow"): _now,
+    (datetime, "utcnow"): lambda call, _, cls: naive_time(UTC, cls, call.wall_ns // 1000 / 1e6),
     (datetime, "fromtimestamp"): _fromtimestamp,
-    (datetime, "timestamp"): lambda _, real, moment: real(_aware(moment)),
-    (datetime, "astimezone"): lambda _, real, moment, tz=None: real(_aware(moment), _UTC if tz is None else tz),
+    (datetime, "timestamp"): lambda call, real, moment: real(aware_time(zone_of(call), moment)),
+    (datetime, "astimezone"): _astimezone,
     (date, "today"): lambda call, _, cls: cls.fromtimestamp(call.wall_ns // 1000 / 1e6),
-    (date, "fromtimestamp"): lambda _call, _, cls, timestamp: cls(*time.gmtime(timestamp)[:3]),
+    (date, "fromtimestamp"): lambda call, _, cls, timestamp: cls(*localtime(zone_of(call), timestamp)[:3]),
 }
 _REAL = {(cls, name): vars(cls)[name] for cls, name in _METHODS}
 
@@ -125,11 +135,12 @@ CLOCK_FUNCTIONS = {(time, name): _only_for_calls(replacement) for name, replacem
 
 
 def clock_patches() -> list[Patch]:
-    """Return the patches of the classes ``datetime`` and ``date``."""
-    return [
+    """Return the patches of the classes ``datetime`` and ``date``, and of the constants in ``time``."""
+    methods = (
         Assignment(cls, name, _ReplacedMethod(_REAL[cls, name], replacement))
         for (cls, name), replacement in _METHODS.items()
-    ]
+    )
+    return [*methods, ZoneConstants()]
 
 
 def bound_clocks() -> Iterator[Any]:

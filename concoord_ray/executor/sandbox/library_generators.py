@@ -15,9 +15,8 @@ from hashlib import shake_128
 from typing import Any, NamedTuple
 
 from concoord_ray.executor.sandbox.randomness import Draws
+from concoord_ray.executor.sandbox.unused_seeds import TORCH_STATE_BYTES
 from concoord_ray.runtime.pickling.random_generators import STDLIB_RANDOM, kind_of
-
-_TORCH_STATE_BYTES = 5056
 
 
 class GeneratorOps(NamedTuple):
@@ -59,9 +58,9 @@ def _seed_torch(generator: Any, seed: bytes) -> None:
     generator is in the format of PyTorch's checkpoints: a header of 24 bytes, and then 624 words of 8 bytes each.
     """
     state = generator.manual_seed(int.from_bytes(seed[:8], "little")).get_state()
-    if state.numel() == _TORCH_STATE_BYTES:  # With any other layout, ``manual_seed`` has to suffice.
+    if state.numel() == TORCH_STATE_BYTES:  # With any other layout, ``manual_seed`` has to suffice.
         words = shake_128(seed).digest(624 * 4)
-        memory = (ctypes.c_char * _TORCH_STATE_BYTES).from_address(state.data_ptr())
+        memory = (ctypes.c_char * TORCH_STATE_BYTES).from_address(state.data_ptr())
         # In units of 4 bytes: skip the header, and fill the low half of each word. The Twister uses only 32 bits.
         memoryview(memory).cast("B").cast("I")[6 : 6 + 2 * 624 : 2] = memoryview(words).cast("I")
         generator.set_state(state)

@@ -22,6 +22,7 @@ from typing import Any
 
 from concoord_ray.executor.sandbox.sandbox_scope import calling_code
 from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.executor.sandbox.unused_seeds import refuse_unused_seed
 from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
 
 _SEED_BYTES = 32
@@ -37,6 +38,9 @@ _seed_twister = _TWISTER.seed
 
 class Draws:
     """The random values of one piece of user code."""
+
+    #: The state of ``generator`` after the code's last ``random.seed(value)``.
+    seed_state: object = None
 
     def __init__(self, seed: bytes) -> None:
         """If ``seed`` is empty, the values are really random."""
@@ -77,6 +81,10 @@ class Draws:
         """The generator behind the functions of ``random``."""
         return random.Random(int.from_bytes(self.derive("/random"), "little"))
 
+    def check_seeds(self, cls: type) -> None:
+        """After the constructor of ``cls``, raise NotDeterministic if it has left a seed unused."""
+        refuse_unused_seed(cls, vars(self).get("generator"), self.seed_state)
+
 
 def draws_of(call: CallContext) -> Draws:
     """Return the random values of the user code that a call is running."""
@@ -111,11 +119,14 @@ def _call_generator(generator: Any) -> Any:
 
 def _seed(generator: Any, seed: Any = None, /) -> None:
     """Replace ``Random.seed``, which would ask the operating system in C if it is given no seed."""
-    if seed is None:
+    is_given = seed is not None
+    if not is_given:
         call, package = calling_code()
         if call is not None:
             seed = int.from_bytes(draws_of(call).take(package, _SEED_BYTES), "little")
     _seed_twister(_call_generator(generator), seed)
+    if is_given and generator is _GLOBAL and (call := sandboxed_call()) is not None:
+        draws_of(call).seed_state = _TWISTER.getstate(generator)
 
 
 def _method_on_call_generator(name: str) -> Callable[..., Any]:

@@ -1,10 +1,11 @@
-"""Warn of a method that uses a file, connects, or starts a program or a thread, as a library may do for it.
+"""Refuse or warn of a method that uses a file, connects, or starts a program or a thread, as a library may do for it.
 
 Every replica repeats such a side effect, and so does every replay. ``@replicated`` checks only the user's code, so an
 audit hook (PEP 578) watches at run time. It misses native code that makes system calls directly.
 
-The warning goes to the caller like anything that the method prints (``protocol.printed_text``), so it shows once, and
-not for each replica. It changes neither the state nor the result.
+An append, a connection or a program does harm when it is repeated. If the object ``is_strict``, the hook raises
+NotDeterministic before that happens. Everything else gets a warning, which goes to the caller like anything that the
+method prints (``protocol.printed_text``). So it shows once, and changes neither the state nor the result.
 """
 
 from __future__ import annotations
@@ -14,17 +15,20 @@ import os
 import re
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
-from functools import wraps
+from functools import cache, wraps
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from concoord_ray.errors import NotDeterministic
 from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
 from concoord_ray.executor.state_machine.state_machine import StateMachine
-from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.commands import MethodFlag, needs_log
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, sandboxed_call
 from concoord_ray.runtime.coroutines.source import has_source
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
@@ -41,6 +45,14 @@ _HARMLESS_THREADS = ("concurrent.", "multiprocessing.", "tqdm.")
 _STARTS_THREAD = "starts a thread"
 _UNKNOWN = "..."
 _READS = "reads the file"
+_APPENDS = "appends to the file"
+_CONNECTS = "connects to"
+_STARTS_PROGRAM = "starts the program"
+#: These are never refused. A pool starts and connects to its workers, and joblib runs ``lscpu``. In a local ensemble, a
+#: debugger, or a finalizer that uses the client, may run in the middle of a method.
+_NEVER_REFUSED = ("concurrent.", "multiprocessing.", "joblib.", "bdb", "pydevd", "_pydevd", f"{PACKAGE}.client.")
+#: The latest files and folders that ``tempfile`` has made for a method. Each replica has its own.
+_scratch_paths: deque[str] = deque(maxlen=64)
 
 
 def _safe_text(name: Any) -> str:
@@ -57,10 +69,12 @@ def _describe_open(path: Any, _mode: Any, flags: int) -> str:
     name = _safe_text(path)  # ``_UNKNOWN`` if converting the path would run user code.
     if is_open_already or _SYSTEM_PATH.search(name):
         return ""
+    if flags & os.O_APPEND and not any(scratch in name for scratch in _scratch_paths):
+        return f"{_APPENDS} {name}"
     if flags & (os.O_WRONLY | os.O_RDWR):
         return f"writes the file {name}"
     # Skip reads of source lines and package metadata. Do it first: ``_is_users_file`` reads files, and would recurse.
-    if any(str(frame.f_globals.get("__name__")).startswith(_HARMLESS_READERS) for frame in _frames_of_call()):
+    if any(module.startswith(_HARMLESS_READERS) for module in _modules_of_call()):
         return ""
     return f"{_READS} {name}" if name == _UNKNOWN or _is_users_file(Path(os.fsdecode(path))) else ""
 
@@ -82,20 +96,30 @@ def _is_imported_package(folder: Path) -> bool:
 def _describe_database(database: Any) -> str:
     name = _safe_text(database)
     is_in_memory = name == "''" or ":memory:" in name or "mode=memory" in name
-    return "" if is_in_memory else f"connects to the database {name}"
+    if is_in_memory:
+        return ""
+    is_unshared = (
+        "mode=ro" in name or is_installed(name.strip("'")) or any(scratch in name for scratch in _scratch_paths)
+    )
+    return f"{'opens' if is_unshared else _CONNECTS} the database {name}"
+
+
+def _record_scratch(path: Any) -> str:
+    if type(path) is str:
+        _scratch_paths.append(path)
+    return ""
 
 
 def _describe_connection(_socket: Any, address: Any) -> str:
-    return f"connects to {_safe_text(address)}"
+    return f"{_CONNECTS} {_safe_text(address)}"
 
 
 def _describe_program(program: Any, *_: Any) -> str:
-    return f"starts the program {_safe_text(program)}"
+    return f"{_STARTS_PROGRAM} {_safe_text(program)}"
 
 
 def _describe_thread(*_: Any) -> str:
-    modules = (str(frame.f_globals.get("__name__")) for frame in _frames_of_call())
-    starter = next((module for module in modules if module not in (__name__, "threading")), "")
+    starter = next((module for module in _modules_of_call() if module not in (__name__, "threading")), "")
     return "" if starter.startswith(_HARMLESS_THREADS) else f"{_STARTS_THREAD} in {starter}"
 
 
@@ -114,21 +138,28 @@ _EVENTS: dict[str, Callable[..., str]] = {
     "_thread.start_new_thread": _describe_thread,
     "_thread.start_joinable_thread": _describe_thread,  # From Python 3.13 on.
     "os.fork": lambda: "starts a process",
+    "tempfile.mkstemp": _record_scratch,
+    "tempfile.mkdtemp": _record_scratch,
 }
 
 
-def warn_of_side_effects(machine: StateMachine) -> None:
-    """Install the audit hook that warns of side effects in ``machine``'s calls, for the life of this process."""
+@cache
+def watch_side_effects(machine: StateMachine | None = None) -> None:
+    """Install the audit hook, once, for the life of this process. It warns only of the calls of a ``machine``."""
     warned: set[tuple[bytes, str, str]] = set()
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
         # Python calls this for every ``id()`` too, so the other events must cost as little as possible.
         if event in _EVENTS and (call := sandboxed_call()) is not None:
             with contextlib.suppress(RecursionError):  # ``warned`` differs by replica, so this must not fail the call.
-                _warn_once(machine, call, _EVENTS[event](*arguments), warned)
+                action = _EVENTS[event](*arguments)  # "" for a harmless event.
+                if action and _is_repeated(call) and not _is_harmless():
+                    _refuse_if_strict(call, action)
+                    if machine is not None:
+                        _warn_once(machine, call, action, warned)
 
     sys.addaudithook(hook)
-    if sys.version_info < (3, 12):  # These versions raise no audit event for a new thread.
+    if machine is not None and sys.version_info < (3, 12):  # These versions raise no audit event for a new thread.
         start = threading.Thread.start
 
         def start_audited(thread: threading.Thread) -> None:
@@ -138,14 +169,38 @@ def warn_of_side_effects(machine: StateMachine) -> None:
         threading.Thread.start = start_audited  # type: ignore[method-assign,assignment,unused-ignore]
 
 
+def _is_repeated(call: CallContext) -> bool:
+    """Return whether a call's side effects count. A read's do not, unless every replica runs each of its calls."""
+    info = call.effects.find_object(call.object_id)
+    flags = 0 if info is None else info.methods.get(call.method, 0)
+    if flags & MethodFlag.READONLY:
+        return needs_log(flags)
+    return info is not None and not isinstance(call.effects, ReadOnlyEffects)
+
+
+def _is_harmless() -> bool:
+    """Return whether a package such as ``logging`` has caused the event."""
+    return any(module.partition(".")[0] in _HARMLESS for module in _modules_of_call())
+
+
+def _refuse_if_strict(call: CallContext, action: str) -> None:
+    """Raise NotDeterministic for an ``action`` that must not be repeated, if the object ``is_strict``."""
+    if not (
+        action.startswith((_APPENDS, _CONNECTS, _STARTS_PROGRAM)) and call.effects.sandboxing(call.object_id).is_strict
+    ):
+        return
+    if not any(module.startswith(_NEVER_REFUSED) for module in _modules_of_call()):
+        raise NotDeterministic(
+            f"{MARKER.position().method} {action}{_users_line()}. That was refused, since it would happen on every "
+            f"replica, and again whenever a replica replays the call. Do it in a Ray task, or in the caller. If it is "
+            f'harmless, decorate the class with @concoord.replicated(determinism="warn"), and upgrade existing objects.'
+        )
+
+
 def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str, str]]) -> None:
     """Add a warning about ``action`` to the call's output, once per (class, method, advice), tracked in ``warned``."""
-    record = machine.objects.record(call.object_id)
-    # ``action`` is "" for a harmless event. A read-only call runs on one replica, and is never replayed.
-    if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
-        return
+    record = machine.objects[call.object_id]
     method = MARKER.position().method  # The running user code, which may be a timer or a constructor.
-    is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # A read may go through the log.
     advice = "Do it in a Ray task, or in the caller"
     if action.startswith(_READS):
         advice = "If the file is gone by then, the object is quarantined. Read it in the caller, and pass the data"
@@ -154,18 +209,24 @@ def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: se
             "If the thread changes the object, the replicas differ. In a subclass, override the method that starts "
             "the thread, and do its work in that method or with concoord.call_later"
         )
-    if is_readonly or (record.code.id, method, advice) in warned:
-        return
-    frames = list(_frames_of_call())
-    if any(str(frame.f_globals.get("__name__")).partition(".")[0] in _HARMLESS for frame in frames):  # Such as logging.
+    if (record.code.id, method, advice) in warned:
         return
     warned.add((record.code.id, method, advice))
-    lines = (f" at {frame.f_code.co_filename}:{frame.f_lineno}" for frame in frames if has_source(frame.f_code))
     text = (
-        f"Warning: {method} {action}{next(lines, '')}. That happens on every replica, and again whenever a replica "
+        f"Warning: {method} {action}{_users_line()}. That happens on every replica, and again whenever a replica "
         f"replays the call. {advice}.\n"
     )
     call.effects.capture_output(call, text.encode(errors="backslashreplace"), is_stderr=True, kind=TextKind.WARNING)
+
+
+def _users_line() -> str:
+    """Return " at file:line" for the innermost line of the user's code, or "" if there is none."""
+    frames = (frame for frame in _frames_of_call() if has_source(frame.f_code))
+    return next((f" at {frame.f_code.co_filename}:{frame.f_lineno}" for frame in frames), "")
+
+
+def _modules_of_call() -> Iterator[str]:
+    return (str(frame.f_globals.get("__name__")) for frame in _frames_of_call())
 
 
 def _frames_of_call() -> Iterator[FrameType]:

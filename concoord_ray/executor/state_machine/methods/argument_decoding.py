@@ -23,7 +23,7 @@ from concoord_ray.executor.state_machine.tables.answers import CommandRefused
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
-from concoord_ray.protocol.commands import Call, ObjectInfo, shares_locks
+from concoord_ray.protocol.commands import Call, ObjectInfo, needs_log, shares_locks
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.runtime.context import CallContext, executing
@@ -37,6 +37,8 @@ from concoord_ray.runtime.pickling.values.unpickling import Factories
 
 #: The positional and the keyword arguments of a call.
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+#: The ``RULES_VERSION`` from which the arguments of a read that ``needs_log`` may become part of its object.
+_READS_STORE_SINCE = 14
 
 
 class _ArgumentTable(GroupTable):
@@ -77,6 +79,9 @@ class ArgumentDecoder:
         """Return the arguments of a read."""
         if (plain := plain_arguments(call.args)) is not None:
             return plain
+        may_store = needs_log(record.info.methods.get(call.method, 0))
+        if may_store and self._objects.effects.rules_version >= _READS_STORE_SINCE:
+            return self.decode_for_write(record, call)
         classes = self._classes_of(record)
         self._last_read = executing()
         self._classes_of_read = classes.received

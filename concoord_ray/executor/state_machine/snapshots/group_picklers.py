@@ -36,6 +36,7 @@ from concoord_ray.executor.state_machine.user_code.user_code import Code, state_
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.protocol.sandboxing import DEFAULT_SANDBOXING
 from concoord_ray.protocol.tags import stored
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.class_members import find_definition, user_defined_hash
@@ -45,6 +46,7 @@ from concoord_ray.runtime.pickling.cloudpickle_private import copies_function, w
 from concoord_ray.runtime.pickling.python_types.corrections import Corrections, correct, count_keys
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, reduce_container, split_state
 from concoord_ray.runtime.pickling.python_types.set_layouts import SetRecorder
+from concoord_ray.runtime.pickling.state.omitted_attributes import is_rebuilt_by_constructor, with_omitted_attributes
 from concoord_ray.runtime.pickling.state.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
@@ -58,6 +60,8 @@ _NEW: Any = vars(copyreg)["__newobj__"]
 _COPIED = "part", "cell"
 #: A placeholder for the corrections at the end of a code's pickle.
 _CORRECTIONS = object()
+#: The ``RULES_VERSION`` from which a library's object keeps the attributes that its pickle omits, as in an upgrade.
+_KEEPS_OMITTED_SINCE = 14
 _PICKLED_NONE = pickle.NONE + pickle.STOP
 
 
@@ -280,8 +284,17 @@ class DataPickler(StatePickler):
         if address in self._records:  # A replicated object omits its class's name, which an upgrade may change.
             self.reached.add(self._records[address].info.object_id)
             if reduced is NotImplemented and self.dispatch_table.get(kind) in (None, reduce_container):
-                return _reduce_object(self._records[address], self._reduce_as_pickle_does(obj))
+                return _reduce_object(self._records[address], self._reduce_whole(obj))
+        elif reduced is NotImplemented and self._runs_to_restore[kind] and is_rebuilt_by_constructor(kind):
+            return self._reduce_whole(obj)
         return reduced
+
+    def _reduce_whole(self, obj: Any) -> Any:
+        """Reduce an object with the attributes that its library's pickle omits."""
+        reduced = self._reduce_as_pickle_does(obj)
+        if self._effects.rules_version < _KEEPS_OMITTED_SINCE:
+            return reduced
+        return with_omitted_attributes(obj, reduced, [record.instance for record in self._records.values()])
 
     def _reference(self, address: int) -> tuple[bytes, Reference]:
         """Return the reference to an export, and record that the data refer to it."""
@@ -478,6 +491,8 @@ class _Pickling(ReadOnlyEffects):
         super().__init__(effects, is_in_log=False)
         self.on_user_code = lambda _: None
         self.clock_ahead_ns = lambda _: 0  # type: ignore[method-assign]
+        # Saving does not know the object, and loading must convert times with the same zone.
+        self.sandboxing = lambda _: DEFAULT_SANDBOXING  # type: ignore[method-assign]
 
     @property
     @override

@@ -84,7 +84,12 @@ class KeyedObjects:
             family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
         )
         record = Record(
-            info, family.code, group, past_classes=family.past_classes, max_concurrency=family.max_concurrency
+            info,
+            family.code,
+            group,
+            past_classes=family.past_classes,
+            max_concurrency=family.max_concurrency,
+            sandboxing=family.sandboxing,
         )
         self._objects.add(record)
         return record

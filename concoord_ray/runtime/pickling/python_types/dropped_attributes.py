@@ -89,7 +89,8 @@ def _member_descriptors(kind: type) -> dict[str, Any]:
     return {name: member for name, member in members.items() if type(member) is MemberDescriptorType}
 
 
-def _pickled_by(kind: type) -> type:
+def pickling_base(kind: type) -> type:
+    """Return the nearest base that defines a pickling method."""
     return next(base for base in kind.__mro__ if _PICKLING & vars(base).keys())
 
 
@@ -112,7 +113,7 @@ def lossless_reducer(kind: type) -> Reducer | None:
     """Return a reducer for a type whose default pickle loses data or changes the class, or None for other types."""
     if _overrides_filling(kind):  # Pickle would add the items through a subclass's overridden methods.
         return reduce_container
-    pickled_by = type_name(_pickled_by(kind))  # The nearest base that defines a pickling method.
+    pickled_by = type_name(pickling_base(kind))
     if pickled_by in _LOSSY_PICKLES and kind.__dictoffset__:  # Known to omit attributes of the ``__dict__``.
         return partial(_reduce_with_attributes, _LOSSY_PICKLES[pickled_by])
     if pickled_by == "tenacity.BaseRetrying":  # Its progress is in a ``threading.local``, which is not pickled.
