@@ -59,9 +59,9 @@ def readonly(method: _F) -> _F:
     """Mark a method as read-only, so that its calls bypass the log and are faster.
 
     The calls are still linearizable, and are safe to retry. The method runs only on the leader, after a majority of
-    acceptors has confirmed the leadership, so any change that it made would be lost in a failover. ``@replicated``
-    therefore refuses a read-only method that assigns to an attribute of ``self``, and under ``concoord_local`` a call
-    that modifies its object raises NotDeterministic.
+    acceptors has confirmed the leadership. If its code may change a value, as ``self.items.pop()`` does, its calls go
+    through the log after all. A change inside a library cannot be seen, and would be lost in a failover. Under
+    ``concoord_local`` such a call raises NotDeterministic.
 
     Args:
         method: A method that does not modify its object.

@@ -1,7 +1,8 @@
 """Detect a ``@readonly`` method that mutates its object, by pickling the object before and after the read.
 
 Only in-process test ensembles do this, since it is too slow for a real ensemble. In a real ensemble only the leader
-would have the mutation, and a failover would undo it.
+would have the mutation, and a failover would undo it. A read whose code shows the change goes through the log instead
+(``class_checks.changing_reads``).
 
 Equal pickles prove that nothing has changed, and are quick to make. But equal values may have different pickles, so a
 difference is confirmed with the digests that replicas use to compare their states.
@@ -10,15 +11,9 @@ difference is confirmed with the digests that replicas use to compare their stat
 from __future__ import annotations
 
 import io
-import warnings
-from collections import defaultdict
-from itertools import islice
 from operator import length_hint
-from typing import Any, NamedTuple
+from typing import Any
 
-from typing_extensions import override
-
-from concoord_ray.api.class_checks.determinism import NondeterminismWarning
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
 from concoord_ray.executor.state_machine.state_machine import StateMachine
@@ -32,38 +27,6 @@ from concoord_ray.runtime.pickling.state.probe_pickling import SingleObjectPickl
 from concoord_ray.runtime.pickling.value_parts import is_iterator
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
-#: The defaultdict factories that always return the same value. Another factory might read the clock, for example.
-_CONSTANT_FACTORIES = (bool, dict, float, int, list, set, str)
-
-
-class ChangeByRead(NamedTuple):
-    """The change that a read has made."""
-
-    #: Formatted as "Class.method".
-    method: str
-    #: Formatted as "self.a and self.b".
-    attributes: str
-    #: Whether the read has only looked up missing keys of a ``defaultdict``.
-    is_lookup: bool
-
-    def report(self) -> Exception | None:
-        """Return the error that replaces the read's result. For a mere defaultdict lookup, warn and return None."""
-        if not self.is_lookup:
-            return NotDeterministic(
-                f"{self.method} is @readonly, but has changed {self.attributes}. In a real ensemble only the leader "
-                f"would have that change, and a failover would undo it. Remove @readonly, or move the change to "
-                f"another method."
-            )
-        text = (
-            f"{self.method} is @readonly, but has added a key to a defaultdict in {self.attributes} by looking it up. "
-            f"In a real ensemble only the leader would have that key. Write .get(key, default) instead."
-        )
-        try:
-            warnings.warn(text, NondeterminismWarning, stacklevel=1)
-        except NondeterminismWarning as warning:  # A filter made it an error. Return it, to raise it in the caller.
-            return warning
-        return None
-
 
 class _ObjectPickle(SingleObjectPickler):
     """The pickle of an object at one moment."""
@@ -71,16 +34,8 @@ class _ObjectPickle(SingleObjectPickler):
     def __init__(self, instance: Any) -> None:
         file = io.BytesIO()
         super().__init__(file, instance, {})
-        #: The object's defaultdicts, each with its size at that moment.
-        self.tables: list[tuple[defaultdict[Any, Any], int]] = []
         self.dump(instance)
         self.data = file.getvalue()
-
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        if type(obj) is defaultdict:
-            self.tables.append((obj, len(obj)))
-        return super().reducer_override(obj)
 
     def is_equal_to(self, other: _ObjectPickle) -> bool:
         """Return whether another pickle is of an equal object."""
@@ -110,38 +65,25 @@ class ReadWatch:
                 # An unpicklable object is not watched. Taking a snapshot reports that error.
                 self._before = call_or_empty(_ObjectPickle, self._instance) or None
 
-    def find_change(self) -> ChangeByRead | None:
-        """After the read, return what it has changed; None if it has changed nothing."""
+    def find_change(self) -> NotDeterministic | None:
+        """After the read, return the error that says what it has changed; None if it has changed nothing."""
         if self._before is None:
             return None
         with saving(self._effects):
             return call_or_empty(self._compare_with, self._before) or None
 
-    def _compare_with(self, before: _ObjectPickle) -> ChangeByRead | None:
+    def _compare_with(self, before: _ObjectPickle) -> NotDeterministic | None:
         after = _ObjectPickle(self._instance)
         if before.is_equal_to(after):
             return None
         old = before.digest_attributes()
         new = after.digest_attributes()
         changed = " and ".join(f"self.{name}" for name in old | new if old.get(name) != new.get(name))
-        return ChangeByRead(self._method, changed or "its object", self._has_only_looked_up(before))
-
-    def _has_only_looked_up(self, before: _ObjectPickle) -> bool:
-        """Return whether the only changes are default-valued keys that lookups have added to defaultdicts.
-
-        Those only get a warning. To check, temporarily remove the new keys and compare with the earlier pickle.
-        """
-        # ``tables`` has each defaultdict with its earlier size. Dicts keep insertion order, so new keys come last.
-        added = [(table, key, table[key]) for table, size in before.tables for key in islice(table, size, None)]
-        if not all(_may_be_default(value, table.default_factory) for table, _, value in added):
-            return False
-        try:
-            for table, key, _ in added:
-                del table[key]
-            return before.is_equal_to(_ObjectPickle(self._instance))
-        finally:
-            for table, key, value in added:  # A real leader would keep these keys too.
-                table[key] = value
+        return NotDeterministic(
+            f"{self._method} is @readonly, but has changed {changed or 'its object'}. In a real ensemble only the "
+            f"leader would have that change, and a failover would undo it. Remove @readonly, or move the change to "
+            f"another method."
+        )
 
 
 def _object_of(machine: StateMachine, read: Call) -> Record | None:
@@ -154,10 +96,3 @@ def _digest(copy: Any) -> tuple[bytes | None, bytes | None]:
     """Return digests of a copy and of its iterators' positions, which replica digests omit. Advances the iterators."""
     iterators = [value for value in values_in([copy]) if is_iterator(type(value))]
     return digest_graph(copy), digest_graph([(length_hint(iterator), next(iterator, None)) for iterator in iterators])
-
-
-def _may_be_default(value: Any, factory: Any) -> bool:
-    """Return whether a value may be what a defaultdict's factory has made, perhaps after further lookups in it."""
-    if type(value) is defaultdict:
-        return all(_may_be_default(inner, value.default_factory) for inner in value.values())
-    return factory not in _CONSTANT_FACTORIES or (type(value) is factory and not value)

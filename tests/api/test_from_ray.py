@@ -38,7 +38,7 @@ class Cart:
     def count(self): return len(self.items)
     def add(self): self.items.append(1)
 """)
-    cart: Any = concoord.replicated(module.Cart)
+    cart: Any = concoord.replicated(determinism="ignore")(module.Cart)
     first, second = cart.remote(), cart.remote()
     assert first.count() == 0
     assert capsys.readouterr().err == ""
@@ -54,7 +54,7 @@ def test_a_late_change_of_a_shared_value_is_noticed(
     load: Load, concoord_local: LocalEnsemble, capsys: pytest.CaptureFixture[str]
 ) -> None:
     module = load("class Cart:\n    items = []\n    def add(self, *items): self.items.extend(items)")
-    cart = concoord.replicated(module.Cart).remote()
+    cart = concoord.replicated(determinism="ignore")(module.Cart).remote()
     for _ in range(10):
         cart.add()
     concoord_local.advance(1)

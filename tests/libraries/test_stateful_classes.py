@@ -213,7 +213,7 @@ def test_what_cannot_work_fails_with_its_cause(message: str) -> None:
         FAILURES[message]()
 
 
-def test_the_code_of_the_page_runs_and_its_test_reveals_the_lost_episode() -> None:
+def test_the_code_of_the_page_runs_and_the_episode_survives() -> None:
     for name in ("optuna", "networkx", "mujoco"):
         library(name)
     page = (Path(__file__).parents[2] / "docs" / "library-classes.md").read_text(encoding="utf-8")
@@ -222,5 +222,4 @@ def test_the_code_of_the_page_runs_and_its_test_reveals_the_lost_episode() -> No
         exec("\n".join(re.findall(r"^```py\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)), names)
         assert len(names["study"].trials) == 3
     names["check"](library("cachetools").LRUCache, lambda cache: [cache.setdefault(1, 2), cache[1]], 1)
-    with pytest.raises(AssertionError):
-        names["test_the_pendulum_survives_restarts"]()
+    names["test_the_pendulum_survives_restarts"]()

@@ -19,7 +19,7 @@ from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects.locks import Lock
-from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.commands import MethodFlag, needs_log
 from concoord_ray.runtime import hash_numbers
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.pickling.state import state
@@ -241,15 +241,22 @@ def create_hall(client: Client) -> int:
 
 def test_a_read_may_change_the_containers_that_it_has_made() -> None:
     flags = timed_reads(Hall, creation(Hall).methods)
-    assert {name for name in flags if flags[name] & MethodFlag.MAY_CHANGE} == {"fill_memo", "fill_shared", "count"}
+    assert {name for name in flags if needs_log(flags[name])} == {"fill_memo", "fill_shared", "count"}
 
 
-@pytest.mark.parametrize("method", ["fill_memo", "fill_shared", "save_visits"])
-def test_a_read_that_writes_runs_to_its_end_and_keeps_its_keys(tmp_path: Path, method: str) -> None:
+@pytest.mark.parametrize("method", ["fill_memo", "fill_shared"])
+def test_a_read_that_writes_hashes_in_the_log_and_keeps_its_keys(method: str) -> None:
+    client = Log().open()
+    read = replace(calling(hall := create_hall(client), method), was_read=True)
+    result(client.ask(read))
+    assert client.call(hall, "run", lambda hall: len(set(hall.seats))) == 20
+    assert result(client.ask(read)) == {"fill_memo": 7, "fill_shared": 6}[method]
+
+
+def test_a_read_that_saves_runs_to_its_end_and_keeps_its_keys(tmp_path: Path) -> None:
     log = Log()
     client = log.open()
-    read = calling(hall := create_hall(client), method, *[tmp_path / "file"] * method.startswith("save"))
-    client.call(hall, "run", lambda hall: hall.SHARED.update(warned=0))  # On both replicas alike.
+    read = calling(hall := create_hall(client), "save_visits", tmp_path / "file")
     assert result(log.look(read)) == 7
     assert client.call(hall, "run", lambda hall: len(set(hall.seats))) == 20
     assert result(log.look(read)) == 7

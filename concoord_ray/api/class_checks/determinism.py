@@ -4,13 +4,13 @@ A method that reads a file or its process id leaves a different state on each re
 check resolves the names that the methods use, such as ``os.getpid`` (``class_checks.determinism_scan``), and looks them
 up in a table of rules (``class_checks.determinism_rules``). It follows user-defined functions and classes.
 
-**Certain errors are refused** (``NotDeterministic``): threads, files, sockets and Ray. **Possible errors cause a
-warning** (``NondeterminismWarning``): ``id``, local time, and changes of globals or of a library's settings.
+**Certain errors are refused** (``NotDeterministic``): threads, files, sockets, Ray, and changes of values that objects
+share. **Possible errors cause a warning** (``NondeterminismWarning``): ``id``, and changes of a library's settings.
 
 A false positive is worse than a false negative, because the executor detects a library's side effects at run time
 (``sandbox.side_effects``), and replicas compare their states. So the check ignores computed values, methods that run in
-the caller's process, and installed packages other than the class's own. A ``@readonly`` method runs on one replica
-only, so it is checked only for writes to ``self`` and for local time. A class method that no other method uses is
+the caller's process, and installed packages other than the class's own. A ``@readonly`` method may be
+nondeterministic, so it is checked only for changes of shared values. A class method that no other method uses is
 refused only when it is called through a handle (``objects.decorator``).
 """
 
@@ -22,12 +22,13 @@ from typing import Literal
 
 import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
 
-from concoord_ray.api.class_checks.determinism_rules import LOCAL_TIME, RAYS_METRICS
+from concoord_ray.api.class_checks.determinism_rules import RAYS_METRICS, SHARED_STATE
 from concoord_ray.api.class_checks.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
 from concoord_ray.errors.advice import ADVICE_ON_HELPERS
 from concoord_ray.inputs.quoting import quoted
 from concoord_ray.runtime.class_members import is_builtin
+from concoord_ray.runtime.context import Inside, executing
 
 #: The modes of the check: "refuse" raises for certain errors and warns of possible ones, "warn" warns of both, and
 #: "ignore" skips the check.
@@ -38,8 +39,12 @@ class NondeterminismWarning(UserWarning):
     """A replicated method may behave differently on each replica."""
 
 
-def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
+def check_determinism(
+    cls: type, methods: Mapping[str, int], determinism: Determinism, *, may_share: bool = False
+) -> None:
     """Check that the methods of a class are deterministic. ``methods`` maps their names to ``MethodFlag`` bits.
+
+    With ``may_share``, the code may change globals and class attributes, as a ``migrate`` does to restore them.
 
     Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.
     """
@@ -48,7 +53,8 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
     # The built-in classes are checked by this package's tests, not in every process that imports them.
     if determinism == "ignore" or is_builtin(cls):
         return
-    all_findings = findings(cls, methods)
+    may_share |= Inside.is_executor or executing() is not None  # A stored object's module must still be imported.
+    all_findings = [finding for finding in findings(cls, methods) if not (may_share and finding.rule is SHARED_STATE)]
     certain = [finding for finding in all_findings if finding.rule.is_certain]
     if certain and determinism == "refuse":
         message = "\n".join(map(str, certain))
@@ -61,7 +67,7 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
     for finding in all_findings:
         if finding.rule in warned_once:
             continue
-        if finding.rule in (LOCAL_TIME, RAYS_METRICS):  # One warning covers all such lines.
+        if finding.rule is RAYS_METRICS:  # One warning covers all such lines.
             warned_once.add(finding.rule)
         text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))

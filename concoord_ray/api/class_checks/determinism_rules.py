@@ -28,9 +28,6 @@ _IN_A_TASK = "do it in a function with @ray.remote, and write 'await task.remote
 _CALLS_RAY = "calls Ray or the ensemble, and would do so on every replica"
 
 # fmt: off
-GLOBAL_SEED = Rule("seeds a global generator, which has a new seed in each call",
-              "keep a seeded generator in an attribute, such as random.Random(seed)",
-              "random: seed; numpy.random: seed; torch: manual_seed", is_certain=False)
 SAME_CONSTANT = Rule("compares a string, a float or a tuple by identity, which a snapshot does not keep",
                 "compare with ==, ask math.isnan for a NaN, or use object() or an enum", is_certain=False)
 PROCESS_SETTING = Rule("changes a setting of its process, which later calls and snapshots do not keep",
@@ -45,6 +42,14 @@ RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
     ray.util.metrics: Counter Gauge Histogram; ray.serve.metrics: Counter Gauge Histogram;
     ray.util.metrics.Counter: inc; ray.util.metrics.Gauge: set; ray.util.metrics.Histogram: observe""",
     is_certain=False)
+INPUT_OR_OUTPUT = Rule("does input or output", f"{_IN_A_TASK}; or do it in the caller", """
+    builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
+    os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
+    pathlib.Path: cwd home is_dir is_file iterdir mkdir read_bytes read_text rglob rmdir write_bytes write_text;
+    sqlite3: connect; urllib.request: urlopen urlretrieve;
+    socket: socket create_connection create_server getaddrinfo gethostbyname; aiohttp: ClientSession; smtplib: SMTP;
+    http.client: HTTPConnection HTTPSConnection; requests: get post put delete request Session;
+    httpx: get post put delete request Client""")
 #: The scan completes this rule's advice, which depends on the method and its class.
 BLOCKS_IN_RAY = Rule("blocks every call of the ensemble",
                      "'await ref', 'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait",
@@ -82,14 +87,7 @@ _RULES = (
         asyncio: all_tasks create_subprocess_exec create_subprocess_shell new_event_loop open_connection run
         run_coroutine_threadsafe start_server to_thread;
         queue: SimpleQueue; signal: signal alarm setitimer"""),
-    Rule("does input or output", f"{_IN_A_TASK}; or do it in the caller", """
-        builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
-        os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
-        pathlib.Path: cwd home is_dir is_file iterdir mkdir read_bytes read_text rglob rmdir write_bytes write_text;
-        sqlite3: connect; urllib.request: urlopen urlretrieve;
-        socket: socket create_connection create_server getaddrinfo gethostbyname; aiohttp: ClientSession; smtplib: SMTP;
-        http.client: HTTPConnection HTTPSConnection; requests: get post put delete request Session;
-        httpx: get post put delete request Client"""),
+    INPUT_OR_OUTPUT,
     BLOCKS_IN_RAY,
     Rule("makes a task or an actor's class, which a replica cannot do", "write 'Worker = ray.remote(...)' outside of "
          "the class, or in the caller, and 'Worker.options(...).remote(...)' in the method", "ray: remote",
@@ -107,25 +105,17 @@ _RULES = (
          "keep the values in a dict", "builtins: globals", is_certain=False),
     PROCESS_SETTING,
     GRAD_MODE,
-    GLOBAL_SEED,
     RAYS_METRICS,
 )
 NUMPYS_CLOCK = Rule("reads the clock of its replica", 'use numpy.datetime64(time.time_ns(), "ns")')
 REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...). If it is async, "
                    "await that, or give it to asyncio.create_task", can_run=False)
-SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object",
-                    is_certain=False)
-WRITE_IN_READ = Rule("is @readonly, but changes its object, and only the leader would have that change",
-                "remove @readonly, or move the change to another method. For a cache, use functools.cached_property")
+SHARED_STATE = Rule("changes a value that all objects of its class share, and that is lost with the last of them",
+                    "keep it in an attribute that __init__ creates or copies; for a cache, use functools.cache")
+OUTSIDE_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object",
+                     is_certain=False)
 SHARED_DICT = Rule("lets an object share its attributes with a dict, which are two copies in an argument or a result",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_certain=False)
-LOCAL_TIME = Rule("uses the local time zone, which is UTC on replicas, but not in this process",
-             "give the zone, here and in callers, as in datetime.now(timezone.utc) or "
-             'datetime.now(ZoneInfo("Europe/Paris")).date()', is_certain=False)
-#: The functions that use the local time zone, by ``__qualname__``, each with the maximum argument count that does so.
-LOCAL_CLOCKS = {"datetime.now": 0, "datetime.today": 0, "date.today": 0, "datetime.fromtimestamp": 1,
-                "date.fromtimestamp": 1, "localtime": 1, "ctime": 1, "asctime": 0, "strftime": 1, "mktime": 1,
-                "astimezone": 0}
 # fmt: on
 
 

@@ -12,37 +12,35 @@ instruction, and its *value* is the object that it loads, or None if unknown. ``
 from __future__ import annotations
 
 import builtins
-import contextlib
 import dis
 import inspect
 import logging
 import os
 import sys
-import time
 from collections.abc import Iterator, Mapping
 from enum import Enum
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from pathlib import Path
-from types import BuiltinFunctionType, CellType, ClassMethodDescriptorType, CodeType, FunctionType, ModuleType
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray.api.class_checks.determinism_rules import (
     BLOCKS_IN_RAY,
-    GLOBAL_SEED,
     GRAD_MODE,
-    LOCAL_CLOCKS,
-    LOCAL_TIME,
+    INPUT_OR_OUTPUT,
     NUMPYS_CLOCK,
+    OUTSIDE_STATE,
     PROCESS_SETTING,
     REMOTE_CALL,
     SAME_CONSTANT,
     SHARED_DICT,
     SHARED_STATE,
-    WRITE_IN_READ,
     Rule,
     resolve_denylist,
 )
 from concoord_ray.api.class_checks.library_classes import authors_module
+from concoord_ray.api.class_checks.references import AbstractFrame, Callee, OwnInstance, bind, frame_of
+from concoord_ray.api.class_checks.shared_state import SharedStateSearch
 from concoord_ray.protocol.commands import MethodFlag, any_has
 from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.class_members import find_definition, functions_in
@@ -59,7 +57,6 @@ _MAX_FUNCTIONS = 300
 #: are loaded already, since loading is slow.
 _LAZY = ("concoord_ray", "concurrent.futures")
 _LOAD_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD")
-_PICKLING_HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 
 
 class Finding(NamedTuple):
@@ -83,21 +80,19 @@ class Finding(NamedTuple):
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
     """Return the nondeterministic lines in a class's constructor and methods.
 
-    Methods that run in the caller's process are skipped. A ``@readonly`` method runs on the leader alone, so only its
-    writes to ``self`` and local time count. Local time counts only if this process is not on UTC, as replicas are.
+    Methods that run in the caller's process are skipped. Replicas do not compare the results of a ``@readonly`` method,
+    so only its changes of shared variables count.
     """
-    # A class that chooses what to pickle may keep a cache outside of its state.
-    has_custom_pickling = any(name in vars(base) for base in cls.__mro__[:-1] for name in _PICKLING_HOOKS)
-    reads = [] if has_custom_pickling else [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
     scan = _scan(cls, methods)  # Skips the ``@readonly`` methods.
-    found = [finding for finding in scan.findings.values() if finding.rule is not LOCAL_TIME]
-    found += (finding for name in reads for finding in _writes_of(cls, name))
-    if time.timezone or time.altzone:  # Check the summer offset too: London is on UTC only in winter.
-        for name, flags in methods.items():
-            if flags & MethodFlag.READONLY and not flags & MethodFlag.IN_CALLER:
-                scan.read_method(name)
-        found += (finding for finding in scan.findings.values() if finding.rule is LOCAL_TIME)
-    return found
+    found = list(scan.findings.values())
+    for name, flags in methods.items():
+        if flags & MethodFlag.READONLY and not flags & MethodFlag.IN_CALLER:
+            scan.read_method(name)
+    shared: dict[tuple[str, int], Finding] = {}
+    for finding in scan.shared_changes():
+        shared.setdefault((finding.file, finding.line), finding)
+    others = (each for each in found if each.rule is not OUTSIDE_STATE or (each.file, each.line) not in shared)
+    return [*others, *shared.values()]
 
 
 def unused_class_methods(cls: type, methods: Mapping[str, int]) -> list[str]:
@@ -107,6 +102,13 @@ def unused_class_methods(cls: type, methods: Mapping[str, int]) -> list[str]:
         return []
     scan = _scan(cls, {name: flags for name, flags in methods.items() if name not in names})
     return [name for name in names if not scan.has_read(find_definition(cls.__mro__, name)[1])]
+
+
+def does_io(cls: type, method: str) -> bool:
+    """Return whether a method, or the user's code that it reaches, uses files or the network, or starts a program."""
+    scan = _ClassScan(cls, {})
+    scan.read_method(method)
+    return any(finding.rule is INPUT_OR_OUTPUT for finding in scan.findings.values())
 
 
 def called_names(code: CodeType) -> Iterator[str]:
@@ -124,43 +126,6 @@ def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
         if not flags & (MethodFlag.IN_CALLER | MethodFlag.READONLY):
             scan.read_method(name)
     return scan
-
-
-def _writes_of(cls: type, method: str) -> Iterator[Finding]:
-    """Yield the lines of a ``@readonly`` method that modify ``self``, which would change only the leader's copy.
-
-    The methods that it calls are not scanned: whether they write may depend on their arguments.
-    """
-    member = find_definition(cls.__mro__, method)[1]
-    function = next(functions_in(member), None)  # The innermost function, without its decorators.
-    if function is None or isinstance(member, (classmethod, staticmethod)) or not function.__code__.co_argcount:
-        return
-    code = function.__code__
-    steps = list(_simplified_instructions(code))
-    for index, step in enumerate(steps):
-        is_self = step.op.startswith(("LOAD_FAST", "LOAD_DEREF")) and step.argument == code.co_varnames[0]
-        if is_self and (target := _written_target(steps[index + 1 :])):
-            name = f"{cls.__name__}.{method}"
-            yield Finding(name, code.co_filename, step.line, f"{step.argument}{target} = ...", WRITE_IN_READ)
-
-
-def _written_target(steps: list[_Instruction]) -> str:
-    """Detect a write to ``self`` in a ``@readonly`` method. ``steps`` are the steps that follow a load of ``self``.
-
-    Return the part that they assign or delete, such as ".n" or ".d[...]", or "" if they write nothing.
-    """
-    path = "".join(f".{step.argument}" for step in takewhile(lambda step: step.op == "LOAD_ATTR", steps))
-    padding = [_Instruction("", None, 0, 0)] * 3  # So that three steps remain after the attribute loads.
-    first, second, third, *_ = steps[path.count(".") :] + padding
-    if first.op in ("STORE_ATTR", "DELETE_ATTR"):
-        return f"{path}.{first.argument}"
-    if first.op in ("COPY", "DUP_TOP") and second.op == "LOAD_ATTR":  # As in ``self.n += 1``.
-        return f"{path}.{second.argument}"
-    has_simple_key = first.op.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT"))
-    # An augmented assignment, ``d[k] += 1``, first duplicates the container and the key.
-    is_augmented = second.op == "DUP_TOP_TWO" or (second.op, second.argument, third.op) == ("COPY", 2, "COPY")
-    writes_item = has_simple_key and (second.op in ("STORE_SUBSCR", "DELETE_SUBSCR") or is_augmented)
-    return f"{path}[...]" if writes_item else ""
 
 
 def _is_public_class_method(cls: type, name: str) -> bool:
@@ -181,13 +146,18 @@ class _ClassScan:
         self._is_in_helper = False
         self._package = authors_module(cls).partition(".")[0]
         self._seen: set[CodeType] = set()
+        #: The functions that were read, each with the method that has reached it.
+        self._frames: list[tuple[str, AbstractFrame]] = []
 
     def read_method(self, name: str) -> None:
         """Check one method of the class."""
         cls = self.cls
         self._method = f"{cls.__name__}.{name}"
         try:
-            self.read(find_definition(cls.__mro__, name)[1], cls)
+            member = find_definition(cls.__mro__, name)[1]
+            for callee in bind(member, OwnInstance(cls, cls.__mro__), cls):  # A caller may omit any default.
+                self._frames.append((self._method, frame_of(callee, keywords={})))
+            self.read(member, cls)
         except Exception:  # Skip unusual code, and the bytecode of future versions of Python.
             logger.debug("%s could not be read", self._method, exc_info=True)
 
@@ -207,11 +177,13 @@ class _ClassScan:
 
     def read(self, member: Any, cls: type | None) -> None:
         """Scan each user-defined function in ``member`` once. ``cls`` is the class that owns ``member``, if known."""
-        for function in filter(self._is_users_code, functions_in(member)):
+        for function in filter(self._is_users, functions_in(member)):
             code = function.__code__
             if code in self._seen or len(self._seen) >= _MAX_FUNCTIONS:
                 continue
             self._seen.add(code)
+            callees = [] if cls is None else bind(member, OwnInstance(cls, cls.__mro__), cls)
+            self._frames.append((self._method, frame_of(Callee(function, callees[0].bound if callees else ()))))
             cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
             variables = {name: cell.cell_contents for name, cell in cells if cell != CellType()}  # Skip empty cells.
             if cls is not None and code.co_argcount and not isinstance(member, staticmethod):  # Bind ``self``/``cls``.
@@ -223,17 +195,34 @@ class _ClassScan:
             finally:
                 self._is_in_helper = was_in_helper
 
+    def shared_changes(self) -> Iterator[Finding]:
+        """Yield the lines that change a shared variable, in the functions that were read."""
+        search = SharedStateSearch(self.cls, self._is_users, (frame.function for _, frame in self._frames))
+        for method, frame in self._frames:
+            try:
+                changes = list(search.changes_in(frame))
+            except Exception:  # As in ``read_method``.
+                logger.debug("%s could not be read", method, exc_info=True)
+                continue
+            for function, line, description in changes:
+                yield Finding(method, function.__code__.co_filename, line, description, SHARED_STATE)
+
     def has_read(self, member: Any) -> bool:
         """Return whether the scan has reached a member of the class."""
         innermost = next(functions_in(member), None)  # Other members may have the same wrappers.
         return innermost is not None and innermost.__code__ in self._seen
 
-    def _is_users_code(self, function: FunctionType) -> bool:
-        """Return whether a function is the user's code: in the checked class's package, or in no installed package."""
-        if str(function.__globals__.get("__name__")).partition(".")[0] == self._package:
+    def _is_users(self, code: Any) -> bool:
+        """Return whether a function, class or module is in the checked class's package, or in no installed package."""
+        file: str | None
+        if type(code) is FunctionType:
+            module, file = code.__globals__.get("__name__"), code.__code__.co_filename
+        else:
+            module = code.__name__ if issubclass(type(code), ModuleType) else code.__module__
+            file = getattr(sys.modules.get(module), "__file__", None)
+        if str(module).partition(".")[0] in (self._package, "__main__"):
             return True
-        file = function.__code__.co_filename
-        return not (file.startswith(("<frozen", _OUR_FILES)) or is_installed(file))
+        return file is not None and not (file.startswith(("<frozen", _OUR_FILES)) or is_installed(file))
 
 
 class _Instance(NamedTuple):
@@ -363,11 +352,6 @@ class _FunctionScan:
             call_offset = _find_call(self._instructions, step, following)
             if call_offset is not None:
                 self._check_call(value, call_offset, step, following)
-        elif step.op in _LOAD_ATTRIBUTE and step.argument == "astimezone":
-            # The type of a value is unknown here, but only dates and times have a method of this name.
-            call_offset = _find_call(self._instructions, step, following)
-            if call_offset is not None:
-                self._check_local_time(step.argument, call_offset, step)
 
     def _check_call(self, called: Any, call_offset: int, step: _Instruction, following: _Instruction) -> None:
         """Check a function or class that ``step`` has loaded, and that the instruction at ``call_offset`` calls.
@@ -391,9 +375,6 @@ class _FunctionScan:
                 self._check_denylist(called, step)
         elif entry is None or entry.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
             self._check_denylist(called, step)
-        # The functions that use the local time zone, such as ``datetime.now``, are all written in C.
-        if isinstance(called, (BuiltinFunctionType, ClassMethodDescriptorType)):
-            self._check_local_time(called.__qualname__, call_offset, step)
         is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")
         if step.argument == "datetime64" and is_given_now:
             self._report(step, f"numpy.datetime64({following.argument!r})", NUMPYS_CLOCK)
@@ -403,40 +384,19 @@ class _FunctionScan:
         name = self._globals.get(argument.argument) if argument.op == "LOAD_GLOBAL" else argument.argument
         return type(name) is str and name == ":memory:"
 
-    def _check_local_time(self, name: str, call_offset: int, step: _Instruction) -> None:
-        """Report a call that uses the local time zone, since replicas run on UTC and would disagree with callers.
-
-        The call is harmless if its result is immediately converted to an instant, as in ``datetime.now().timestamp()``.
-        """
-        call, after_call, *_ = (later for later in self._instructions if later.offset >= call_offset)
-        # ``call.argval`` counts the arguments, and ``LOCAL_CLOCKS`` has each function's highest count without a zone.
-        has_no_zone = call.opname != "CALL_FUNCTION_EX" and call.argval <= LOCAL_CLOCKS.get(name, -1)
-        if not has_no_zone or after_call.argval in ("timestamp", "astimezone"):
-            return
-        instance = self._variables.get(self._code.co_varnames[0]) if self._code.co_argcount else None
-        # "_dflt_" marks a default factory in a dataclass's generated ``__init__``. That has no source: show the class.
-        if "_dflt_" in step.argument and type(instance) is _Instance:
-            with contextlib.suppress(OSError, TypeError):  # The class may have no source either.
-                line = inspect.findsource(instance.cls)[1] + 1
-                self._scan.report(inspect.getfile(instance.cls), line, f"default_factory={name}", LOCAL_TIME)
-                return
-        self._report(step, f"{name}()", LOCAL_TIME)
-
     def _check_denylist(self, value: Any, step: _Instruction) -> None:
         entry = self._scan.denylist.get(id(value))
         if entry is None or entry.rule is None:
             return
         if value is globals and "TypeCheckMemo" in self._code.co_varnames + self._code.co_names:  # typeguard's call.
             return
-        # Seeding a global generator lasts for one call. That is a mistake only in a constructor.
-        if entry.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
-            self._report(step, entry.code_text, entry.rule)
+        self._report(step, entry.code_text, entry.rule)
 
     def _check_assignment(self, step: _Instruction, following: _Instruction) -> None:
         """Report a write to state outside the object: to a global, or to an attribute of a class, module or global."""
         stored, owner = self._values[-2:]  # ``owner.x = stored`` loads these two just before its store.
         if step.op == "STORE_GLOBAL":
-            self._report(step, f"global {step.argument}", SHARED_STATE)
+            self._report(step, f"global {step.argument}", OUTSIDE_STATE)
         elif step.op == "STORE_ATTR":
             if step.argument == "__dict__" and stored is not None and owner is not _DECIMAL_CONTEXT:
                 # Passing such an object as an argument or result makes separate copies of its attributes and the dict.
@@ -451,7 +411,7 @@ class _FunctionScan:
             if not self._code.co_flags & inspect.CO_COROUTINE:  # A task has its own context, as in asyncio.
                 self._report(step, "decimal.getcontext()", PROCESS_SETTING)
         elif owner is not None and type(owner) is not _Instance:  # A class, a module or a global's value.
-            self._report(step, f".{attribute} = ...", SHARED_STATE)
+            self._report(step, f".{attribute} = ...", OUTSIDE_STATE)
 
     def _check_remote(self, step: _Instruction) -> None:
         """Report ``self.method.remote``."""

@@ -1,8 +1,8 @@
 """Resolve the expressions of ``data_flow`` to the globals, class attributes and defaults that they refer to.
 
-Nothing runs. An expression resolves to a ``Shared`` value, to an ``Instance`` such as ``self``, to a ``Callee``, to
-``GIVEN``, or to None if any of that is in doubt. So ``self.items`` is the class's attribute only if no code assigns an
-attribute of that name, and it is a default only if every such assignment stores a shared value.
+Nothing runs. An expression resolves to a ``SharedVariable``, to an ``OwnInstance`` such as ``self``, to a ``Callee``,
+to ``GIVEN``, or to None if any of that is in doubt. So ``self.items`` is the class's attribute only if no code assigns
+an attribute of that name, and it is a default only if every such assignment stores a shared value.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 CONTAINERS = list, dict, set, deque, bytearray
 #: An argument of the replicated call, or a part of one.
 GIVEN = object()
-#: The value of a ``Shared`` item that may not exist yet.
+#: The value of a ``SharedVariable`` item that may not exist yet.
 SOME_ITEM = object()
 #: The methods of a dict that return its values.
 _GETTERS = frozenset({"get", "setdefault", "values", "items"})
@@ -33,7 +33,7 @@ _SAMPLE = 100
 
 
 @dataclass(frozen=True)
-class Shared:
+class SharedVariable:
     """A value in a global, a class attribute or a default."""
 
     #: The variable, such as "the global CARTS".
@@ -44,7 +44,7 @@ class Shared:
 
 
 @dataclass(frozen=True, eq=False)
-class Instance:
+class OwnInstance:
     """An instance that belongs to the object. ``mro`` has the classes in which to look up its members."""
 
     cls: type
@@ -60,7 +60,7 @@ class Callee:
 
 
 @dataclass(frozen=True, eq=False)
-class Frame:
+class AbstractFrame:
     """A function, and what its parameters resolve to."""
 
     function: FunctionType
@@ -70,7 +70,7 @@ class Frame:
     def key(self) -> object:
         """A value that is equal for frames in which everything resolves alike."""
         arguments = self.arguments.items()
-        return self.function, *((name, id(each.cls) if type(each) is Instance else each) for name, each in arguments)
+        return self.function, *((name, id(each.cls) if type(each) is OwnInstance else each) for name, each in arguments)
 
     @property
     def operations(self) -> tuple[Operation, ...]:
@@ -82,26 +82,32 @@ def bind(member: Any, instance: object, cls: type) -> list[Callee]:
     """Return the functions in a member of ``cls``, as called on ``instance``. The undecorated function is first."""
     bound = () if isinstance(member, staticmethod) else (instance,)
     if isinstance(member, classmethod):
-        bound = (Shared(cls.__name__, cls),)
+        bound = (SharedVariable(cls.__name__, cls),)
     is_method = isinstance(member, (FunctionType, classmethod, staticmethod, property))
     return [Callee(function, bound) for function in functions_in(member)] if is_method else []
 
 
-def frame_of(callee: Callee, arguments: Iterable[object] = (), keywords: Mapping[str, object] | None = None) -> Frame:
+def frame_of(
+    callee: Callee, arguments: Iterable[object] = (), keywords: Mapping[str, object] | None = None
+) -> AbstractFrame:
     """Return the frame of a call. Unless ``keywords`` is None, the omitted parameters have their defaults."""
     function = callee.function
     code = function.__code__
     given = dict(zip(code.co_varnames[: code.co_argcount], (*callee.bound, *arguments), strict=False))
     if keywords is not None:
         defaults = {
-            name: Shared(f"the default of {name} in {function.__name__}()", value)
+            name: SharedVariable(f"the default of {name} in {function.__name__}()", value)
             for name, value in variables_of(function).bound.items()
             if name not in code.co_freevars and issubclass(type(value), (*CONTAINERS, Iterator))
         }
         given = defaults | given | dict(keywords)
-    return Frame(
+    return AbstractFrame(
         function,
-        {name: value for name, value in given.items() if isinstance(value, (Shared, Instance)) or value is GIVEN},
+        {
+            name: value
+            for name, value in given.items()
+            if isinstance(value, (SharedVariable, OwnInstance)) or value is GIVEN
+        },
     )
 
 
@@ -123,7 +129,7 @@ class Resolver:
         #: By (class, name): what an attribute resolves to. It is None while that is being found, to end any cycle.
         self._attributes: dict[tuple[int, str], object] = {}
 
-    def resolve(self, value: Value, frame: Frame) -> object:
+    def resolve(self, value: Value, frame: AbstractFrame) -> object:
         """Return what an expression in a frame refers to."""
         found, steps = self._root(value, frame)
         for step, following in zip(steps, (*steps[1:], ""), strict=False):
@@ -135,7 +141,7 @@ class Resolver:
                 found = self._step(found, step)
         return found
 
-    def called_frame(self, call: Operation, frame: Frame) -> Frame | None:
+    def called_frame(self, call: Operation, frame: AbstractFrame) -> AbstractFrame | None:
         """Return the frame that a call enters, or None if its function is unknown."""
         callee = self.resolve(call.target, frame)
         if type(callee) is not Callee:
@@ -152,7 +158,7 @@ class Resolver:
         is_code = issubclass(type(value), (type, ModuleType))
         return type(value) is SimpleNamespace or self._is_own(value if is_code else type(value))
 
-    def _root(self, value: Value, frame: Frame) -> tuple[object, tuple[str, ...]]:
+    def _root(self, value: Value, frame: AbstractFrame) -> tuple[object, tuple[str, ...]]:
         """Return what the beginning of an expression refers to, and the remaining steps."""
         name, function = value.origin, frame.function
         if value.root is Root.ARGUMENT:
@@ -160,7 +166,7 @@ class Resolver:
         if value.root not in (Root.GLOBAL, Root.CLOSURE):
             return None, ()
         if name == self._cls.__name__ and function.__module__ == self._cls.__module__:  # The name is not bound yet.
-            return Shared(name, self._cls), value.steps
+            return SharedVariable(name, self._cls), value.steps
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         closure = {name: cell.cell_contents for name, cell in cells.items() if cell != CellType()}
         if value.root is Root.CLOSURE:  # Data in a closure, as in a decorator's, may well be meant to be shared.
@@ -168,42 +174,44 @@ class Resolver:
             return _variable(name, closure[name]) if is_code else None, value.steps
         found = function.__globals__.get(name, getattr(builtins, name, None))
         instance = frame.arguments.get(function.__code__.co_varnames[0]) if function.__code__.co_argcount else None
-        if found is super and type(instance) is Instance:
+        if found is super and type(instance) is OwnInstance:
             mro = instance.cls.__mro__
             later = next((mro[index + 1 :] for index, base in enumerate(mro) if base is closure.get("__class__")), ())
-            return Instance(instance.cls, later), value.steps[1:]
-        if found is type and value.steps[:1] == (CALL,) and type(instance) is Instance and _asks_own_type(frame):
-            return Shared(instance.cls.__name__, instance.cls), value.steps[1:]
+            return OwnInstance(instance.cls, later), value.steps[1:]
+        if found is type and value.steps[:1] == (CALL,) and type(instance) is OwnInstance and _asks_own_type(frame):
+            return SharedVariable(instance.cls.__name__, instance.cls), value.steps[1:]
         return _variable(f"the global {name}", found), value.steps
 
     def _step(self, owner: object, step: str) -> object:
         if step in CALLS:
-            if type(owner) is Shared and issubclass(type(owner.value), type) and owner.value is not type:
-                return Instance(owner.value, owner.value.__mro__)
+            if type(owner) is SharedVariable and issubclass(type(owner.value), type) and owner.value is not type:
+                return OwnInstance(owner.value, owner.value.__mro__)
             return owner.item if type(owner) is _Getter else None
         if step == ITEM or owner is GIVEN:
             return self._item(owner)
-        if type(owner) is Instance:
+        if type(owner) is OwnInstance:
             return self._instance_attribute(owner, step)
-        return self._shared_attribute(owner, step) if type(owner) is Shared else None
+        return self._shared_attribute(owner, step) if type(owner) is SharedVariable else None
 
     def _item(self, owner: object) -> object:
-        if type(owner) is not Shared:
+        if type(owner) is not SharedVariable:
             return GIVEN if owner is GIVEN else None
         container = owner.value
         if container is not SOME_ITEM and not issubclass(type(container), CONTAINERS):
             return None
         if not self._trusts_items:
-            return Shared(f"{owner.description}[...]".replace("[...][...]", "[...]"), SOME_ITEM, owner.is_conditional)
+            return SharedVariable(
+                f"{owner.description}[...]".replace("[...][...]", "[...]"), SOME_ITEM, owner.is_conditional
+            )
         if type(container) is defaultdict and container.default_factory in (list, dict, set, deque):
-            return Shared(owner.description, container.default_factory())
+            return SharedVariable(owner.description, container.default_factory())
         if type(container) not in (list, dict):
             return None
         items = list(islice(container.values() if type(container) is dict else container, _SAMPLE))
         are_alike = bool(items) and all(type(item) is type(items[0]) for item in items)
-        return Shared(owner.description, items[0]) if are_alike else None
+        return SharedVariable(owner.description, items[0]) if are_alike else None
 
-    def _shared_attribute(self, owner: Shared, name: str) -> object:
+    def _shared_attribute(self, owner: SharedVariable, name: str) -> object:
         value = owner.value
         if not self.has_own_attributes(value):
             return None
@@ -214,7 +222,7 @@ class Resolver:
             return Callee(member) if type(member) is FunctionType else self._member(value.__mro__, name, None)
         attributes = object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
         if name in attributes:
-            return Shared(owner.description, attributes[name])
+            return SharedVariable(owner.description, attributes[name])
         return self._member(type(value).__mro__, name, owner)
 
     def _member(self, mro: tuple[type, ...], name: str, instance: object) -> object:
@@ -224,12 +232,14 @@ class Resolver:
             return None
         if callees := bind(member, instance, mro[0]):
             return callees[0]
-        return Shared(f"the class attribute {definer.__name__}.{name}", member) if self._is_own(definer) else None
+        return (
+            SharedVariable(f"the class attribute {definer.__name__}.{name}", member) if self._is_own(definer) else None
+        )
 
-    def _instance_attribute(self, instance: Instance, name: str) -> object:
+    def _instance_attribute(self, instance: OwnInstance, name: str) -> object:
         if name == "__class__":
-            return Shared(instance.cls.__name__, instance.cls)
-        member = self._member(instance.mro, name, Instance(instance.cls, instance.cls.__mro__))
+            return SharedVariable(instance.cls.__name__, instance.cls)
+        member = self._member(instance.mro, name, OwnInstance(instance.cls, instance.cls.__mro__))
         if type(member) is Callee:
             return member
         key = id(instance.cls), name
@@ -238,7 +248,7 @@ class Resolver:
             self._attributes[key] = self._data_attribute(instance, name, member)
         return self._attributes[key]
 
-    def _data_attribute(self, instance: Instance, name: str, of_class: object) -> object:
+    def _data_attribute(self, instance: OwnInstance, name: str, of_class: object) -> object:
         """Return what an attribute refers to, judging by all assignments to it, or by its property's results."""
         definition = find_definition(instance.mro, name)[1]
         if not isinstance(definition, property):
@@ -249,22 +259,22 @@ class Resolver:
             return _common(results) or self._conditional_item(frame)
         return None
 
-    def _conditional_item(self, getter: Frame) -> Shared | None:
+    def _conditional_item(self, getter: AbstractFrame) -> SharedVariable | None:
         """Return the item of a global dict that a property looks up, and may return."""
         for operation in () if self._trusts_items else getter.operations:
             target = operation.target
             is_get = operation.action is Action.CALL and target.name in _GETTERS
             if target.root is Root.GLOBAL and (is_get or operation.action is Action.GET_ITEM):
                 item = self._item(self.resolve(target.parent if is_get else target, getter))
-                if type(item) is Shared:
+                if type(item) is SharedVariable:
                     return replace(item, is_conditional=True)
         return None
 
-    def _assigned(self, instance: Instance, name: str) -> Iterator[object]:
+    def _assigned(self, instance: OwnInstance, name: str) -> Iterator[object]:
         """Yield each value that some code may assign to an attribute of this name."""
         cls = instance.cls
         constructor = find_definition(cls.__mro__, "__init__")[1]
-        frames = {function: Frame(function, {}) for function in self._helpers}
+        frames = {function: AbstractFrame(function, {}) for function in self._helpers}
         for member in (member for base in cls.__mro__ for member in without_additions(vars(base)).values()):
             method = member.fset if isinstance(member, property) else member
             for callee in bind(method, instance, cls) if type(method) is FunctionType else ():
@@ -288,16 +298,16 @@ class _Getter:
 
 def _common(found: list[Any]) -> object:
     """Return the first of several results, if all are shared, or all are instances of one class."""
-    are_shared = all(type(each) is Shared for each in found)
-    are_alike = are_shared or all(type(each) is Instance and each.cls is found[0].cls for each in found)
+    are_shared = all(type(each) is SharedVariable for each in found)
+    are_alike = are_shared or all(type(each) is OwnInstance and each.cls is found[0].cls for each in found)
     return found[0] if found and are_alike else None
 
 
 def _variable(description: str, value: Any) -> object:
-    return Callee(next(functions_in(value))) if type(value) is FunctionType else Shared(description, value)
+    return Callee(next(functions_in(value))) if type(value) is FunctionType else SharedVariable(description, value)
 
 
-def _asks_own_type(frame: Frame) -> bool:
+def _asks_own_type(frame: AbstractFrame) -> bool:
     """Return whether each ``type(...)`` in a method is ``type(self)``."""
     arguments = (Value(Root.ARGUMENT, frame.function.__code__.co_varnames[0]),)
     calls = (each for each in frame.operations if each.action is Action.CALL)
@@ -305,4 +315,4 @@ def _asks_own_type(frame: Frame) -> bool:
 
 
 def _may_be_dict(found: object) -> bool:
-    return type(found) is Shared and (found.value is SOME_ITEM or issubclass(type(found.value), dict))
+    return type(found) is SharedVariable and (found.value is SOME_ITEM or issubclass(type(found.value), dict))

@@ -8,18 +8,19 @@ time first if it calls a clock, or if it saves something: a library may read the
 The analysis matches names only, so it follows ``self.store.save()`` without knowing the class of ``store``. A false
 positive makes a read as slow as a write. A false negative runs it twice, after which that executor flags the method.
 
-A read that saves, or that mutates a value, as by filling a memo, is also not aborted when it hashes an object for the
-first time (``runtime.hash_numbers``). There a false positive costs a search of the object's state.
+A read that saves is also not aborted when it hashes an object for the first time (``runtime.hash_numbers``). One that
+may change a value (``changing_reads``) goes through the log instead. If it saves too, every replica would then save, so
+it does only if it plainly changes its object.
 """
 
 from __future__ import annotations
 
-import dis
 import re
-from collections.abc import Iterator, Mapping
-from types import BuiltinFunctionType, CodeType, FunctionType
+from collections.abc import Mapping
+from types import BuiltinFunctionType, FunctionType
 
-from concoord_ray.api.class_checks.determinism_scan import called_names
+from concoord_ray.api.class_checks.changing_reads import changes_self, has_growing_lookups, may_change
+from concoord_ray.api.class_checks.determinism_scan import called_names, does_io
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.class_members import find_definition, functions_in, is_builtin, nested_code, without_additions
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
@@ -28,13 +29,8 @@ from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_v
 _CLOCKS = re.compile(r"(time|monotonic|perf_counter)(_ns)?|now|utcnow|today")
 _SAVING = re.compile(
     r"open|dump|(save|write|upload)\w*|put_object|tofile|to_(csv|excel|feather|hdf|parquet|pickle|sql)"
+    r"|post|send(all|to|mail|_message)|urlopen|connect|create_connection|Popen|check_(call|output)|system"
 )
-_CHANGING = re.compile(
-    r"(append|extend|pop)(left)?|add|clear|discard|insert|popitem|remove|setdefault|update|heap(push|pop)|setattr"
-)
-#: The names and the instructions that make a container.
-_CONTAINERS = frozenset({"dict", "list", "set", "Counter", "OrderedDict", "defaultdict", "deque"})
-_DISPLAYS = frozenset({"BUILD_CONST_KEY_MAP", "BUILD_LIST", "BUILD_MAP", "BUILD_SET"})
 
 
 def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
@@ -52,10 +48,13 @@ def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
         for function in functions_in(member)
     }
     functions.update(sent_functions(cls) if goes_by_value(cls) else ())  # Helpers that are pickled with the class.
-    return {name: methods[name] | int(_flags_of(cls, name, functions)) for name in reads}
+    lookups_grow = has_growing_lookups(cls, functions)
+    # A property's setter has the name of its getter.
+    functions -= {each for member in members if isinstance(member, property) for each in (member.fset, member.fdel)}
+    return {name: methods[name] | int(_flags_of(cls, name, functions, lookups_grow=lookups_grow)) for name in reads}
 
 
-def _flags_of(cls: type, method: str, functions: set[FunctionType]) -> MethodFlag:
+def _flags_of(cls: type, method: str, functions: set[FunctionType], *, lookups_grow: bool) -> MethodFlag:
     """Return whether a method, or any of ``functions`` that it reaches, reads a clock, saves or mutates, as flags."""
     flags = MethodFlag.PLAIN
     reached = list(functions.intersection(functions_in(find_definition(cls.__mro__, method)[1])))
@@ -66,49 +65,13 @@ def _flags_of(cls: type, method: str, functions: set[FunctionType]) -> MethodFla
                 flags |= MethodFlag.NEEDS_TIME | MethodFlag.MAY_SAVE
             if any(map(_CLOCKS.fullmatch, called)):
                 flags |= MethodFlag.NEEDS_TIME
-            if any(_mutations_in(code)):
-                flags |= MethodFlag.MAY_CHANGE
             named = called.union(code.co_names)
             reached += [other for other in functions.difference(reached) if other.__name__ in named]
+    if any(may_change(function, lookups_grow=lookups_grow) for function in reached):
+        flags |= MethodFlag.MAY_CHANGE | (MethodFlag.MAY_SAVE if does_io(cls, method) else MethodFlag.PLAIN)
+        if flags & MethodFlag.MAY_SAVE and changes_self(cls, method, {function.__name__ for function in functions}):
+            flags &= ~MethodFlag.MAY_SAVE
     return flags
-
-
-def _mutations_in(code: CodeType) -> Iterator[bool]:
-    """For each mutation in ``code``, yield whether it may outlive the call: False if ``code`` created the container.
-
-    This simulates the stack, ignoring jumps. An attribute, item or call result counts as the value that it came from.
-    """
-    # The simulated stack: whether each value is a container created here. The padding prevents an underflow.
-    is_new = [False] * (len(code.co_code) + code.co_stacksize)
-    variables: dict[str, bool] = {}  # Per local: whether every value assigned to it was created here.
-    last_op = ""
-    for step in dis.get_instructions(code):
-        op = step.opname
-        if op in ("STORE_ATTR", "DELETE_ATTR"):
-            yield True
-        elif op in ("STORE_SUBSCR", "DELETE_SUBSCR"):
-            yield not is_new[-3 if last_op in ("SWAP", "ROT_THREE") else -2]  # ``+=`` swaps its operands.
-        elif op in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_GLOBAL") and _CHANGING.fullmatch(step.argval):
-            yield op == "LOAD_GLOBAL" or not is_new[-1]  # A global such as ``heappush`` has an unknown target.
-        last_op = op
-
-        if op.startswith(("LOAD_FAST", "STORE_FAST")):  # There may be two in one, such as STORE_FAST_LOAD_FAST.
-            names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
-            for half, name in zip(op.split("FAST"), names, strict=False):
-                if "STORE" in half:
-                    variables[name] = is_new.pop() and variables.get(name, True)
-                else:
-                    is_new.append(variables.get(name, False))
-            continue
-        # Apply the net stack effect. A slot is new if it holds a constructor such as ``dict``, or a new value's method.
-        n_pushed = dis.stack_effect(step.opcode, step.arg, jump=False)
-        is_container = op == "LOAD_GLOBAL" and step.argval in _CONTAINERS
-        is_new += [is_container or (op in ("LOAD_ATTR", "LOAD_METHOD") and is_new[-1])] * n_pushed
-        del is_new[len(is_new) + min(0, n_pushed) :]
-        if op in _DISPLAYS:  # A literal such as ``[]`` or ``{}``.
-            is_new[-1] = True
-        elif op == "ROT_TWO":  # As in ``a, b = c, d`` in Python 3.10.
-            is_new[-2:] = is_new[-1], is_new[-2]
 
 
 def _real_name(function: FunctionType, name: str) -> str:

@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import replace
+
 from concoord_ray.api.class_checks.library_classes import (
     LIBRARY,
     authors_module,
@@ -20,6 +22,7 @@ from concoord_ray.api.class_checks.library_classes import (
     library_modules,
     with_package_hash,
 )
+from concoord_ray.api.class_checks.library_state import methods_that_lose_state
 from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
@@ -91,6 +94,25 @@ def _refused_methods(cls: type) -> dict[str, str]:
     return getattr(vars(cls).get(_RefusedMethods.NAME), "reasons", {})
 
 
+class _Lenient(OnClass):
+    """A class attribute that marks a class whose ``determinism`` is not "refuse". Ray copies it to workers."""
+
+    NAME = "_concoord_lenient"
+
+
+def set_lenient(cls: type, *, is_lenient: bool) -> None:
+    """Record whether a class has opted out of refusals for nondeterminism."""
+    if is_lenient:
+        setattr(cls, _Lenient.NAME, _Lenient(cls, _Lenient.NAME))
+    elif _Lenient.NAME in vars(cls):
+        delattr(cls, _Lenient.NAME)
+
+
+def is_lenient(cls: type) -> bool:
+    """Return whether a class has opted out of refusals for nondeterminism."""
+    return _Lenient.NAME in vars(cls)
+
+
 def encode_for_ensemble(cls: type) -> DescribedClass:
     """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
     last = _last_encoded.get(cls)
@@ -115,6 +137,8 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         if name not in refused
     }
     methods |= timed_reads(cls, methods)  # Flags the reads that must not run twice.
+    losing = {} if is_builtin(cls) else methods_that_lose_state(cls, methods)
+    methods |= {name: methods[name] | loss.flags for name, loss in losing.items()}
     uses_asyncio = needs_asyncio(cls)
     if uses_asyncio:
         check_asyncio(cls)
@@ -134,10 +158,14 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
     else:
         location = _location_of(cls)
         warn_of_settings(cls, location)
+        helps = method_help(cls, methods)
+        helps |= {
+            name: replace(helps[name], doc=f"{helps[name].doc}\n\n{loss.reason}") for name, loss in losing.items()
+        }
         about = About(
             class_id=class_id,
             place=with_package_hash(cls, location),
-            help=method_help(cls, methods) | {name: Help(reason, None) for name, reason in refused.items()},
+            help=helps | {name: Help(reason, None) for name, reason in refused.items()},
             module=authors_module(cls),
             source=_source_digest(cls),
             python=PYTHON[1],

@@ -23,6 +23,7 @@ from concoord_ray.api.objects import import_time_handles
 from concoord_ray.api.objects.class_encoding import (
     encode_for_ensemble,
     fingerprints_for,
+    is_lenient,
     may_call_ray,
 )
 from concoord_ray.api.objects.class_warnings import (
@@ -42,6 +43,7 @@ from concoord_ray.errors import ConfigurationError, ObjectExists
 from concoord_ray.executor.outgoing.call_arguments import sent_arguments
 from concoord_ray.inputs.durations import as_seconds
 from concoord_ray.inputs.quoting import quoted
+from concoord_ray.interpreter.time_zones import local_zone
 from concoord_ray.on_ray.caller.actor_compatibility import (
     NameTaken,
     check_class_options,
@@ -65,6 +67,7 @@ from concoord_ray.protocol.commands import (
     any_has,
 )
 from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.protocol.sandboxing import Sandboxing
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import cannot_create, check_constructor_arguments
 from concoord_ray.runtime.class_members import OnClass, is_builtin
@@ -364,6 +367,7 @@ class ReplicatedClass(Generic[P, H_co]):
                 namespace=explicit_ray_namespace() if self._name and self.chosen.get("namespace") is None else "",
             ),
             ends_with=current_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
+            sandboxing=Sandboxing(local_zone(), is_strict=not is_lenient(self._cls)),
         )
         check_constructor_arguments(creation, args)
         # ``addition`` names any keyword that ensembles of older releases lack, so that the client can refuse the call.

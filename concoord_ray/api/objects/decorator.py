@@ -33,7 +33,7 @@ from concoord_ray.api.class_checks.library_classes import (
     is_users_base,
     module_name_in,
 )
-from concoord_ray.api.objects.class_encoding import attach_sources, needs_asyncio, set_refused_methods
+from concoord_ray.api.objects.class_encoding import attach_sources, needs_asyncio, set_lenient, set_refused_methods
 from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass, find_options
 from concoord_ray.errors import (
     ConfigurationError,
@@ -190,9 +190,10 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     replicas but one. Calls are executed one at a time, in the same order on every replica.
 
     Methods must be [deterministic](../docs/objects.md) and do no I/O. Clocks and random numbers are allowed, because
-    they come from the log. Attributes, arguments and results must be picklable. If a call still leaves the replicas
-    with different states, as ``id()`` can, the followers adopt the leader's state. The object's values may then change
-    in a failover, so its callers and the ensemble's status get a warning.
+    they come from the log. Local time is that of the process that created the object. Attributes, arguments and results
+    must be picklable. If a call still leaves the replicas with different states, as ``id()`` can, the followers adopt
+    the leader's state. The object's values may then change in a failover, so its callers and the ensemble's status get
+    a warning.
 
     A method calls another object as an actor would, with ``await other.method.remote()``. In arguments and results,
     ``self`` is replaced by its handle. An unnamed object stays alive while another object holds its handle.
@@ -204,8 +205,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     Args:
         cls: The class to replicate.
         determinism: How to check the class for nondeterministic code. "refuse" rejects code that is certainly
-            nondeterministic, and issues a NondeterminismWarning for doubtful code. "warn" only warns, and "ignore"
-            skips the check.
+            nondeterministic, and issues a NondeterminismWarning for doubtful code. It also refuses at run time,
+            as when a library appends to a file. "warn" only warns, and "ignore" also skips the decorator's check.
         **options: Default ``Options`` for the class's objects, such as ``name`` or ``max_concurrency``.
 
     Returns:
@@ -247,6 +248,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
             pin(authors_module(decorated))
         chosen = _Attribute.inherited_options(decorated) | options
         check_class(decorated, determinism, concurrency_limit(decorated, chosen) or 0)
+        set_lenient(decorated, is_lenient=determinism != "refuse")
         for attribute, member in list(vars(decorated).items()):
             if make_replicable(member) is not member:
                 setattr(decorated, attribute, make_replicable(member))
@@ -270,11 +272,12 @@ def _refuse_other_name(cls: type, options: Mapping[str, Any]) -> None:
             )
 
 
-def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -> None:
+def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0, *, may_share: bool = False) -> None:
     """Raise an error for a class that cannot be replicated, and warn of code that may be nondeterministic.
 
     A class method or static method such as ``find()`` may be meant to run in the client. If no other method uses it,
-    its violations do not reject the class: only calls to it through a handle are refused.
+    its violations do not reject the class: only calls to it through a handle are refused. ``may_share`` is as for
+    ``check_determinism``.
     """
     methods = with_queueing(method_flags(cls), max_concurrency)  # Flags the methods whose calls may have to queue.
     unused = unused_class_methods(cls, methods)
@@ -285,7 +288,7 @@ def check_class(cls: type, determinism: Determinism, max_concurrency: int = 0) -
     check_names(cls, {name: flags for name, flags in methods.items() if name != "name" or not is_name_of_library})
     check_methods(cls, methods, partial(is_users_base, cls))  # Refuses what only a Ray actor can have.
     _check_async(cls, determinism, skipped=_functions_of(cls, refused))
-    check_determinism(cls, methods, determinism)
+    check_determinism(cls, methods, determinism, may_share=may_share)
     set_refused_methods(cls, refused)
 
 

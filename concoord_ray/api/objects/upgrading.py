@@ -23,7 +23,7 @@ from concoord_ray.api.class_checks.library_classes import (
     with_package_hash,
 )
 from concoord_ray.api.ensembles.ensemble import advising_take_over
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble, is_lenient
 from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
 from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
@@ -44,6 +44,7 @@ from concoord_ray.errors import (
     SessionExpired,
     UpgradeRefused,
 )
+from concoord_ray.interpreter.time_zones import local_zone
 from concoord_ray.on_ray.caller.actor_compatibility import concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
 from concoord_ray.protocol.commands import EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has
@@ -84,6 +85,7 @@ def upgrade(
     check: bool = True,
     dry_run: Literal[False] = False,
     ensemble: str | None = None,
+    local_time_zone: bool = False,
 ) -> Handle[Any]: ...
 @overload
 def upgrade(
@@ -97,6 +99,7 @@ def upgrade(
     check: bool = True,
     dry_run: Literal[True],
     ensemble: str | None = None,
+    local_time_zone: bool = False,
 ) -> UpgradeReport: ...
 def upgrade(
     name_or_handle: str | int | Handle[Any] | Typed | Family[Any],
@@ -109,6 +112,7 @@ def upgrade(
     check: bool = True,
     dry_run: bool = False,
     ensemble: str | None = None,
+    local_time_zone: bool = False,
 ) -> Handle[Any] | UpgradeReport:
     """Atomically replace an object's class with a new version, and optionally migrate its state.
 
@@ -145,6 +149,8 @@ def upgrade(
         dry_run: Whether to only migrate and check a copy. A dry run changes nothing, and raises whatever the upgrade
             would raise.
         ensemble: The ensemble's name. Defaults to the ``ensemble`` option of ``cls``, or else to the default ensemble.
+        local_time_zone: Whether to give the object the time zone of this process, even if its class is unchanged.
+            ``migrate`` still runs in the old zone, and should convert any naive times that the object has stored.
 
     Returns:
         The object's handle, or with ``dry_run`` an ``UpgradeReport``.
@@ -196,6 +202,9 @@ def upgrade(
     was_imported = handle.concoord_info().about.module == LIBRARY != command.about.module
     command = replace(command, release=release_text, force=force, skips_checks=not check, is_trial=dry_run)
     prepare = partial(prepare_for, cls=decorated.cls, classes=classes, migrate=migrate)
+    command = replace(
+        command, time_zone=local_zone() if local_time_zone else None, is_lenient=is_lenient(decorated.cls)
+    )
     if dry_run:
         return _dry_run_shards(handle, command, prepare)
     with moving_calls(list(_shards_of(handle)), may_call_ray=may_call_ray, force=force) as claim:
@@ -290,7 +299,9 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
         pin(migrate.__module__ or "")  # Send its package by value, since the replicas may lack it.
         # The check accepts only classes, so wrap the function in a class.
         try:
-            check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+            check_class(
+                type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse", may_share=True
+            )
         except NotDeterministic as error:  # Its advice is for classes, so adapt that to a function.
             advice = "move it to a method that migrate calls, and decorate the class"
             raise NotDeterministic(str(error).replace("decorate the class", advice)) from None

@@ -34,7 +34,7 @@ _ADVICE = {
 }
 
 
-class _Use(Enum):
+class _LastUse(Enum):
     """What a call has last done with a generator."""
 
     NOTHING = auto()
@@ -52,8 +52,8 @@ def refuse_unused_seed(cls: type, generator: random.Random | None, seed_state: o
     for _, shared in well_known():
         if (kind := kind_of(shared)) in _USE_BY_KIND:
             uses[kind] = _USE_BY_KIND[kind](shared)
-    seeded = [kind for kind, use in uses.items() if use is _Use.SEEDED]
-    if not seeded or _Use.DRAWN in uses.values():
+    seeded = [kind for kind, use in uses.items() if use is _LastUse.SEEDED]
+    if not seeded or _LastUse.DRAWN in uses.values():
         return
     constructors = functions_in(find_definition(cls.__mro__, "__init__")[1])
     if any(_SAVES_STATE.intersection(function.__code__.co_names) for function in constructors):
@@ -66,34 +66,37 @@ def refuse_unused_seed(cls: type, generator: random.Random | None, seed_state: o
     )
 
 
-def _use_of_random(generator: random.Random | None, seed_state: object) -> _Use:
+def _use_of_random(generator: random.Random | None, seed_state: object) -> _LastUse:
     if generator is None:
-        return _Use.NOTHING
+        return _LastUse.NOTHING
     state = generator.getstate()[1]
     if state == seed_state:
-        return _Use.SEEDED
-    return _Use.NOTHING if (state[0], state[-1]) == (_SEEDED_BY_ARRAY, _N_WORDS) else _Use.DRAWN
+        return _LastUse.SEEDED
+    return _LastUse.NOTHING if (state[0], state[-1]) == (_SEEDED_BY_ARRAY, _N_WORDS) else _LastUse.DRAWN
 
 
-def _use_of_numpy(generator: Any) -> _Use:
+def _use_of_numpy(generator: Any) -> _LastUse:
     state = generator.get_state(legacy=False)["state"]
     if state.get("pos") != _N_WORDS:
-        return _Use.DRAWN
+        return _LastUse.DRAWN
     words = state["key"]
     if words[0] == _SEEDED_BY_ARRAY:
-        return _Use.NOTHING
+        return _LastUse.NOTHING
     seeded = type(generator)(int(words[0])).get_state()[1]  # An integer seed becomes the first word.
-    return _Use.SEEDED if (words == seeded).all() else _Use.DRAWN
+    return _LastUse.SEEDED if (words == seeded).all() else _LastUse.DRAWN
 
 
-def _use_of_torch(generator: Any) -> _Use:
+def _use_of_torch(generator: Any) -> _LastUse:
     state = generator.get_state()
     if state.numel() != TORCH_STATE_BYTES:  # With another layout, the sandbox's own seed looks like the user's.
-        return _Use.DRAWN
+        return _LastUse.DRAWN
     seeded = sys.modules["torch"].Generator().manual_seed(generator.initial_seed()).get_state()
     if state.equal(seeded):
-        return _Use.SEEDED
-    return _Use.NOTHING if state[:_TORCH_HEADER_BYTES].equal(seeded[:_TORCH_HEADER_BYTES]) else _Use.DRAWN
+        return _LastUse.SEEDED
+    return _LastUse.NOTHING if state[:_TORCH_HEADER_BYTES].equal(seeded[:_TORCH_HEADER_BYTES]) else _LastUse.DRAWN
 
 
-_USE_BY_KIND: dict[str, Callable[[Any], _Use]] = {"numpy.RandomState": _use_of_numpy, "torch.Generator": _use_of_torch}
+_USE_BY_KIND: dict[str, Callable[[Any], _LastUse]] = {
+    "numpy.RandomState": _use_of_numpy,
+    "torch.Generator": _use_of_torch,
+}

@@ -92,6 +92,7 @@ from concoord_ray.protocol.commands import (
     Outcome,
     WaitLoop,
     any_has,
+    needs_log,
     queues_in_order,
 )
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, key_of, keyed_name, shard_of, text_of_key
@@ -179,6 +180,7 @@ class Method(Generic[P, R]):
         "_flags",
         "_handle",
         "_has_checks",
+        "_is_logged_read",
         "_is_readonly",
         "_key",
         "_name",
@@ -199,7 +201,9 @@ class Method(Generic[P, R]):
         self._flags = flags
         self._has_checks = name == CONFIGURE or EXPECTED_CLASS in info.given
         self._stored = info.about.stores.get(name, ())  # The parameters that replicas store without unpickling them.
-        self._is_readonly = flags & _READONLY != 0 and key is None  # Only a logged call can record ``key``.
+        self._is_logged_read = needs_log(flags)  # A read that may change a value.
+        # Only a logged call can record ``key``.
+        self._is_readonly = flags & _READONLY != 0 and key is None and not self._is_logged_read
         self._key = key  # The idempotency key, which is unrelated to a family's keys.
         self._timeout_s = timeout_s
         self._addition = addition_in(info, name, {})  # Set if older ensembles lack this method.
@@ -522,6 +526,7 @@ class Method(Generic[P, R]):
             key=key,
             family_keys=needed_keys,
             block=block,
+            was_read=self._is_logged_read,
             addition=addition,
         )
 

@@ -99,7 +99,7 @@ def run(here: Members, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Ca
 @pytest.mark.parametrize(
     ("action", "says"),
     [
-        (append_row, "writes the file '{}/rows.csv'"),
+        (append_row, "appends to the file '{}/rows.csv'"),
         (lambda folder: np.save(folder / "a.npy", np.ones(1)), "writes the file '{}/a.npy'"),
         (lambda folder: (folder / "a").open("w").close(), "writes the file '{}/a'"),
         (lambda folder: (folder / "a").unlink(missing_ok=True), "deletes the file '{}/a'"),

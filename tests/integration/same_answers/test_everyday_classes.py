@@ -36,6 +36,11 @@ def load(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Any]:
     return load
 
 
+def replicated(module: ModuleType, name: str) -> Any:
+    """Decorate a class. ``Ids`` changes a global and a default, which all its objects would share, so it opts out."""
+    return concoord.replicated(determinism="ignore" if name == "Ids" else "refuse")(getattr(module, name))
+
+
 def compare(
     names: list[str], load: Callable[[str], Any], events: Sequence[Callable[[], object]], ensemble: str
 ) -> None:
@@ -43,12 +48,12 @@ def compare(
     plain = {name: getattr(load("plain"), name)() for name in names}
     module = load("first")
     for name in names:
-        concoord.replicated(getattr(module, name)).options(name=name, ensemble=ensemble).remote()
+        replicated(module, name).options(name=name, ensemble=ensemble).remote()
 
     def upgrade(release: str) -> None:
         module = load(release)
         for name in names:
-            new = concoord.replicated(getattr(module, name))
+            new = replicated(module, name)
             if name == "Ids":  # Its numbers would start anew, so it keeps its first release.
                 with pytest.raises(concoord.UpgradeRefused):
                     concoord.upgrade(name, new, ensemble=ensemble)

@@ -27,6 +27,7 @@ from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
+from concoord_ray.protocol.sandboxing import Sandboxing
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import assign_number, number_of
@@ -249,6 +250,7 @@ OTHER_VALUES: dict[type, dict[str, Any]] = {
         "max_concurrency": 2,
         "created_ns": 17,
         "creator": Creator("another"),
+        "sandboxing": Sandboxing(" JST-9", is_strict=True),
     },
     Group: {
         "deleted": {99: None},
