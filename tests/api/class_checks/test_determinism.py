@@ -719,7 +719,7 @@ def test_an_unknown_option_is_refused() -> None:
     wrong: Any = "maybe"
     policy: Determinism = wrong
     with pytest.raises(concoord.ConfigurationError, match="determinism='maybe'"):
-        concoord.replicated(determinism=policy)(Clock)
+        concoord.replicated(determinism=policy)(type("Empty", (), {}))
 
 
 def test_a_refusal_for_a_helper_says_how_else_to_keep_a_logger() -> None:
