@@ -29,15 +29,6 @@ def or_default(name: str | None = None) -> str:
     return test_ensemble or read_variable("ensemble") or "default"
 
 
-def ensemble_or_name(ensemble: str | None, name: str | None) -> str:
-    """Return the ensemble name from a function's ``ensemble=`` argument, or from its pre-1.0 alias ``name=``."""
-    if ensemble is not None and name is not None:
-        raise TypeError(
-            f"ensemble={quoted(ensemble)} and name={quoted(name)} both name the ensemble. Give only ensemble=."
-        )
-    return or_default(name if ensemble is None else ensemble)
-
-
 def _find_job_default() -> str | None:
     """Return the name of the default ensemble that the pytest fixtures have set for this Ray job's current test."""
     return gcs_entries.find_job_default(ray.get_runtime_context().get_job_id())

@@ -52,9 +52,8 @@ def add_command(
 
 
 def add_ensemble(parser: argparse.ArgumentParser, default: str | None, text: str = "default: %(default)s") -> None:
-    """Add the option ``--ensemble``, with ``text`` as its help, and ``--name``, its spelling before 1.0."""
+    """Add the option ``--ensemble``, with ``text`` as its help."""
     parser.add_argument("--ensemble", dest="name", default=default, help=text)
-    parser.add_argument("--name", default=default, help=argparse.SUPPRESS)
 
 
 def add_settings(parser: argparse.ArgumentParser, title: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -44,19 +43,16 @@ def test_a_list_of_ensembles_has_different_names_in_an_order(option: Any) -> Non
         names.ensembles_in(option)
 
 
-@pytest.mark.parametrize("keyword", ["ensemble", "name"])
-def test_an_ensemble_is_named_by_either_keyword(keyword: str) -> None:
-    shop: dict[str, Any] = {keyword: "shop"}
+def test_an_ensemble_is_named_by_its_keyword() -> None:
     with concoord.testing.local():
-        first = concoord.init(**shop)
+        first = concoord.init(ensemble="shop")
         assert first.name == "shop"
-        assert concoord.take_over(**shop).id == first.id
-        concoord.shutdown(**shop)
-        assert concoord.init(**shop).id != first.id
+        assert concoord.take_over(ensemble="shop").id == first.id
+        concoord.shutdown(ensemble="shop")
+        assert concoord.init(ensemble="shop").id != first.id
 
 
-@pytest.mark.parametrize("name", ["init", "take_over", "status", "flush", "shutdown", "backup", "recover", "restart"])
-def test_both_keywords_together_are_refused(name: str, tmp_path: Path) -> None:
-    args = [tmp_path / "backup"] if name == "backup" else []
-    with pytest.raises(TypeError, match="ensemble='a' and name='b' both name the ensemble"):
-        getattr(concoord, name)(*args, ensemble="a", name="b")
+@pytest.mark.parametrize("function", ["init", "take_over", "recover", "restart"])
+def test_name_is_not_taken_for_a_setting_of_the_default_ensemble(function: str) -> None:
+    with pytest.raises(ConfigurationError, match="has no setting name"):
+        getattr(concoord, function)(name="shop")

@@ -69,12 +69,11 @@ def test_every_subcommand_takes_an_address(arguments: list[str]) -> None:
     assert make_parser().parse_args([*arguments, "--address", "192.0.2.1:6379"]).address == "192.0.2.1:6379"
 
 
-@pytest.mark.parametrize("flag", ["--ensemble", "--name"])
-def test_subcommands_take_the_ensemble_in_both_spellings(flag: str) -> None:
+def test_subcommands_take_the_ensemble() -> None:
     parser = make_parser()
     others = ["restart"], ["archive"], ["resume", "x"], ["lock", "x"], ["upgrade", "x", "-o", "a.B"]
     for arguments in (*SUBCOMMANDS, *others):
-        assert parser.parse_args([*arguments, flag, "shop"]).name == "shop"
+        assert parser.parse_args([*arguments, "--ensemble", "shop"]).name == "shop"
 
 
 @pytest.mark.parametrize("command", [[], *([command] for command in ALL_SUBCOMMANDS)], ids=str)

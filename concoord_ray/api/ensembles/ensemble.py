@@ -23,7 +23,7 @@ import ray
 from concoord_ray.api.ensembles.health import EnsembleStatus, gather_status
 from concoord_ray.api.ensembles.resizing import resize, shut_down_error
 from concoord_ray.api.ensembles.starting import check_hides_no_state, start_and_await_leader
-from concoord_ray.api.names import check_name, ensemble_or_name
+from concoord_ray.api.names import check_name, or_default
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise_take_over
@@ -176,7 +176,6 @@ def init(
     ports: tuple[int, int] | None = None,
     session_ttl_s: float | None = None,
     timeout_s: Duration = 120.0,
-    name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
     """Start an ensemble, or attach to it if it is already running.
@@ -221,7 +220,6 @@ def init(
         session_ttl_s: How long a process may be unresponsive before it loses its locks and other grants, in seconds
             (default 10).
         timeout_s: The maximum time to wait for the ensemble to start, in seconds.
-        name: An older alias of ``ensemble``.
         **settings: Any other fields of ``Config``, such as ``method_timeout_s``.
 
     Returns:
@@ -246,12 +244,10 @@ def init(
     if takeover is not None and type(takeover) is not bool:
         raise ConfigurationError(f"takeover={quoted(takeover)}: give True or False.")
     desired = {None: None, True: DesiredState.STAND_BY, False: DesiredState.CALL}[takeover]
-    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, as_seconds(timeout_s), desired)
+    return start_or_attach(or_default(ensemble), settings, {}, as_seconds(timeout_s), desired)
 
 
-def take_over(
-    ensemble: str | None = None, *, timeout_s: Duration = 120.0, name: str | None = None, **settings: Any
-) -> Ensemble:
+def take_over(ensemble: str | None = None, *, timeout_s: Duration = 120.0, **settings: Any) -> Ensemble:
     """Move an ensemble to this cluster from another Ray cluster that has the same ``archive``, and wait for it.
 
     Use it when this cluster's classes need libraries that the other cluster lacks. No call is lost, and callers in both
@@ -264,7 +260,6 @@ def take_over(
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
         timeout_s: The maximum time to wait for the hand-over, in seconds.
-        name: An older alias of ``ensemble``.
         **settings: The ensemble's settings, as for ``init``, including ``archive``.
 
     Returns:
@@ -278,7 +273,7 @@ def take_over(
         concoord.take_over(archive="s3://my-bucket/concoord")
         ```
     """
-    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, as_seconds(timeout_s), DesiredState.OWN)
+    return start_or_attach(or_default(ensemble), settings, {}, as_seconds(timeout_s), DesiredState.OWN)
 
 
 def start_or_attach(
@@ -326,9 +321,7 @@ def _has_terminal() -> bool:
     return isatty is not None and bool(isatty())
 
 
-def shutdown(
-    ensemble: str | None = None, *, force: bool = False, timeout_s: Duration = 120.0, name: str | None = None
-) -> None:
+def shutdown(ensemble: str | None = None, *, force: bool = False, timeout_s: Duration = 120.0) -> None:
     """Stop an ensemble. Does nothing if it is not running, or if this process is not connected to Ray.
 
     **Its state is lost, unless it has ``storage`` or an ``archive``,** from which ``init`` restores it. To delete saved
@@ -347,7 +340,6 @@ def shutdown(
         force: Whether to stop even if the final upload to the archive fails, **which loses the calls that are not
             archived yet**.
         timeout_s: The maximum time to wait, in seconds.
-        name: An older alias of ``ensemble``.
 
     Raises:
         ArchiveUnavailable: If the final upload does not finish within ``timeout_s``.
@@ -359,7 +351,7 @@ def shutdown(
         concoord.shutdown("shop")
         ```
     """
-    name = ensemble_or_name(ensemble, name)
+    name = or_default(ensemble)
     if (plan := current_plan(name)) is not None:
         _shut_down(plan, force=force, timeout_s=as_seconds(timeout_s))
     elif stand_in() is None:
@@ -387,7 +379,7 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
         logger.warning(text, plan.name, plan.rescued)
 
 
-def flush(ensemble: str | None = None, *, timeout_s: Duration = 60.0, name: str | None = None) -> None:
+def flush(ensemble: str | None = None, *, timeout_s: Duration = 60.0) -> None:
     """Wait until every call that has been acknowledged so far, to any process, is in the archive.
 
     Only an ensemble with ``storage`` or ``archive_may_lose_calls`` needs this. It takes the time of one upload, and
@@ -396,7 +388,6 @@ def flush(ensemble: str | None = None, *, timeout_s: Duration = 60.0, name: str 
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
         timeout_s: The maximum time to wait, in seconds.
-        name: An older alias of ``ensemble``.
 
     Raises:
         ArchiveUnavailable: If the upload does not finish within ``timeout_s``. The message gives the reason.
@@ -410,19 +401,18 @@ def flush(ensemble: str | None = None, *, timeout_s: Duration = 60.0, name: str 
         ```
     """
     if stand_in() is None:  # A test's local ensemble has nothing to wait for.
-        client = connection_to(ensemble_or_name(ensemble, name)).client
+        client = connection_to(or_default(ensemble)).client
         with time_to_save():
             await_archive(client, as_seconds(timeout_s))
 
 
-def status(ensemble: str | None = None, *, name: str | None = None) -> EnsembleStatus:
+def status(ensemble: str | None = None) -> EnsembleStatus:
     """Report the health of an ensemble and its members.
 
     This also works while members are down, but then takes about a second.
 
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
-        name: An older alias of ``ensemble``.
 
     Returns:
         The current status. Use its ``is_healthy`` and ``is_ready`` for health checks.
@@ -438,7 +428,7 @@ def status(ensemble: str | None = None, *, name: str | None = None) -> EnsembleS
         ```
     """
     check_has_members("status()")
-    name = ensemble_or_name(ensemble, name)
+    name = or_default(ensemble)
     # Without a plan, ``connection_to`` raises an error that explains why, unless a run has just started.
     return gather_status(current_plan(name) or connection_to(name).plan)
 

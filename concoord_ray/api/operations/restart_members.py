@@ -35,7 +35,7 @@ from msgspec.structs import asdict, replace
 from concoord_ray.api.ensembles.ensemble import Ensemble
 from concoord_ray.api.ensembles.health import await_leader_reply
 from concoord_ray.api.ensembles.replica_snapshots import snapshot_of_any
-from concoord_ray.api.names import ensemble_or_name
+from concoord_ray.api.names import or_default
 from concoord_ray.client.client_thread import Client
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
@@ -92,7 +92,6 @@ def restart(
     *,
     new_secret: bool = False,
     timeout_s: Duration = 600.0,
-    name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
     """Replace all members of a running ensemble, to change its settings or update this package.
@@ -109,7 +108,6 @@ def restart(
         new_secret: Whether to rotate the ensemble's secret. Connected processes read the new secret from Ray. Forked
             children, and the clients that ``concoord object`` generates, cannot, and lose their sessions.
         timeout_s: The maximum time to wait, in seconds.
-        name: An older alias of ``ensemble``.
         **settings: The settings to change, as for ``init``. The others keep their values, regardless of environment
             variables. ``archive`` cannot change, and ``max_frame_bytes`` can only increase. Processes that are already
             connected keep their timeouts and their ``session_ttl_s``.
@@ -129,7 +127,7 @@ def restart(
         ```
     """
     check_has_members("restart()")
-    name = ensemble_or_name(ensemble, name)
+    name = or_default(ensemble)
     until_s = time.monotonic() + as_seconds(timeout_s)
     if not ray.is_initialized():
         start_or_join_ray()

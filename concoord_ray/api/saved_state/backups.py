@@ -10,7 +10,7 @@ from pathlib import Path
 
 from concoord_ray.api.ensembles.ensemble import current_run, status
 from concoord_ray.api.ensembles.replica_snapshots import replicas_to_ask, snapshot_of_any
-from concoord_ray.api.names import ensemble_or_name
+from concoord_ray.api.names import or_default
 from concoord_ray.api.outgoing_calls import read_summary
 from concoord_ray.api.saved_state.restore_sources import split_url
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
@@ -35,7 +35,6 @@ def backup(
     force: bool = False,
     timeout_s: Duration = 120.0,
     progress: OnProgress = ignore_progress,
-    name: str | None = None,
 ) -> int:
     """Write a backup of the whole ensemble to a local file or to object storage, without pausing calls.
 
@@ -51,7 +50,6 @@ def backup(
         timeout_s: How long to keep trying while members or the store are failing, in seconds.
         progress: A callback for progress reports, called as ``progress(step, done, total)``. ``step`` is a description,
             and ``total`` is 0 while it is unknown.
-        name: An older alias of ``ensemble``.
 
     Returns:
         The first slot of the log that the backup does not include.
@@ -73,7 +71,7 @@ def backup(
     until_s = time.monotonic() + as_seconds(timeout_s)
     with retrying_until(until_s):
         write = backup_writer(path)
-    name = ensemble_or_name(ensemble, name)
+    name = or_default(ensemble)
     with reporting_step(progress, "Taking a snapshot"):
         snapshot, with_refs = _take_snapshot(name, until_s)
     head = header(snapshot)

@@ -27,7 +27,7 @@ from concoord_ray.api.ensembles.ensemble import Ensemble, flush
 from concoord_ray.api.ensembles.health import gather_status
 from concoord_ray.api.ensembles.replica_snapshots import replicas_to_ask
 from concoord_ray.api.ensembles.status_warnings import refuse_untested_python
-from concoord_ray.api.names import check_name, ensemble_or_name
+from concoord_ray.api.names import check_name, or_default
 from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.api.saved_state.recovery_state import (
     RecoveredState,
@@ -91,7 +91,6 @@ def recover(
     force: bool = False,
     timeout_s: Duration = 120.0,
     progress: OnProgress = ignore_progress,
-    name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
     """Rebuild an ensemble after it has lost its quorum, or roll it back to a backup or an earlier time.
@@ -121,7 +120,6 @@ def recover(
         timeout_s: The maximum time to wait, in seconds.
         progress: A callback for progress reports, called as ``progress(step, done, total)``. ``step`` is a description,
             and ``total`` is 0 while it is unknown.
-        name: An older alias of ``ensemble``.
         **settings: The settings to change, as for ``init``. The others keep their values. So the new ensemble writes to
             the old ensemble's archive, if it had one, and that archive keeps its history.
 
@@ -142,7 +140,7 @@ def recover(
     """
     check_has_members("recover()")
     refuse_untested_python()
-    name = ensemble_or_name(ensemble, name)
+    name = or_default(ensemble)
     check_name(name)
     given = with_environment(settings)
     wall_ns = checked_time(at)

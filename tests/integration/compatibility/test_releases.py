@@ -77,21 +77,21 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Releases]:
 
 def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) -> None:
     old, new, address = releases.old, releases.new, releases.address
-    releases.command(old, "init", "--name", "old", "--acceptors", "1", "--replicas", "1")
+    releases.command(old, "init", "--ensemble", "old", "--acceptors", "1", "--replicas", "1")
     releases.run(new, JOB, address, old, "old", "new")
     releases.run(old, JOB, address, new, "new")
     releases.run(new, "-c", WITH_THE_OLD_ENSEMBLE, address)
     for release, name in ((old, "new"), (new, "old")):
-        assert "account of" in releases.command(release, "ls", "--name", name)
-        assert "Objects in use: 0 of" in releases.command(release, "ps", "--name", name)
+        assert "account of" in releases.command(release, "ls", "--ensemble", name)
+        assert "Objects in use: 0 of" in releases.command(release, "ps", "--ensemble", name)
     # A process of the ended jobs may count as a caller, until its session expires.
-    until(lambda: f"Release {LAST_RELEASE}." in releases.command(new, "status", "--wait-ready", "--name", "old"))
+    until(lambda: f"Release {LAST_RELEASE}." in releases.command(new, "status", "--wait-ready", "--ensemble", "old"))
     with contextlib.closing(releases.start(old, "-c", STAYING, address)) as staying:
         assert staying.line(PATIENCE_S) == "new"
         shown = re.compile(f"Release {RELEASE}; callers: [0-9]+ of {LAST_RELEASE}")
-        until(lambda: shown.search(releases.command(new, "status", "--wait-ready", "--name", "new")))
-    releases.command(old, "shutdown", "--name", "old", "--yes")
-    releases.command(new, "shutdown", "--name", "new", "--yes")
+        until(lambda: shown.search(releases.command(new, "status", "--wait-ready", "--ensemble", "new")))
+    releases.command(old, "shutdown", "--ensemble", "old", "--yes")
+    releases.command(new, "shutdown", "--ensemble", "new", "--yes")
 
 
 def test_members_have_the_release_that_their_job_brings(releases: Releases) -> None:

@@ -112,11 +112,11 @@ def test_invalid_settings_are_refused_before_anything_starts() -> None:
         ({"storage": "file:///data"}, "storage"),
         ({"storage": 5}, "storage=5: give a path"),
         ({"acceptors": 2**70}, "at most 99"),
-        ({"name": 5}, "ensemble=5: use 1 to 64 letters"),
-        ({"name": "white space"}, "ensemble='white space'"),
+        ({"ensemble": 5}, "ensemble=5: use 1 to 64 letters"),
+        ({"ensemble": "white space"}, "ensemble='white space'"),
     ):
         with pytest.raises(concoord.ConfigurationError, match=complaint):
-            concoord.init(**{"name": "refused", **settings})
+            concoord.init(**{"ensemble": "refused", **settings})
     assert "refused" not in gcs.plan_names()
 
 
