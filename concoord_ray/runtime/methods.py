@@ -20,7 +20,7 @@ from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Sha
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import functions_in, getter_of, user_defined_attribute
-from concoord_ray.runtime.context import Inside, executing
+from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import read_signature
 from concoord_ray.runtime.tail_calls import WHAT_TO_WRITE
 from concoord_ray.runtime.typed import DirectMethod
@@ -224,25 +224,9 @@ def releases(method: _F) -> _F:
     return method
 
 
-def takes(method: _F) -> _F:
-    """The name of ``acquires`` before 1.0.0rc4."""
-    _refuse_old_name("takes", "acquires")
-    return acquires(method)
-
-
-def gives_back(method: _F) -> _F:
-    """The name of ``releases`` before 1.0.0rc4."""
-    _refuse_old_name("gives_back", "releases")
-    return releases(method)
-
-
-def _refuse_old_name(old: str, new: str) -> None:
-    """Raise ConfigurationError, except in an executor, where a saved class may import a module with the old name."""
-    if not Inside.is_executor:
-        raise ConfigurationError(
-            f"@concoord.{old} is now called @concoord.{new}. Change the name: the decorator works as before, and "
-            f"existing objects need no upgrade."
-        )
+#: Saved classes may refer to the decorators by these names.
+takes = acquires
+gives_back = releases
 
 
 def stores(**shapes: Shape) -> Callable[[_C], _C]:

@@ -54,10 +54,9 @@ def test_an_unknown_name_raises_attribute_error_or_import_error() -> None:
 
 
 @pytest.mark.parametrize(("old", "new"), [("takes", "acquires"), ("gives_back", "releases")])
-def test_the_old_name_of_a_decorator_raises_an_error_with_the_new_name(old: str, new: str) -> None:
+def test_the_name_by_which_a_saved_class_refers_to_a_decorator_resolves(old: str, new: str) -> None:
     assert old not in concoord.__all__
-    with pytest.raises(concoord.ConfigurationError, match=f"@concoord.{old} is now called @concoord.{new}"):
-        getattr(concoord, old)(lambda self: None)
+    assert getattr(concoord, old) is getattr(concoord, new)
 
 
 def test_ray_is_not_imported_before_it_is_needed() -> None:
