@@ -19,7 +19,7 @@ HARMLESS: dict[str, str] = {
     f"tag:{tag} has lost: {kind} _has_warned": "It only limited a warning, and nothing reads it."
     for tag in ("Set", "replicated Set")
     for kind in ("attribute", "default")
-}
+} | {"record:StoredCode has lost: initial: Dict[Str, Bytes] = ...": "Nothing reads it, and unknown keys are ignored."}
 #: The tags that no golden file can have, each with the reason.
 NEVER_SAVED = {"StoredHandle": "Its instances are saved as calls of stored_handle."}
 

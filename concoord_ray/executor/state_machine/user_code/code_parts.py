@@ -48,8 +48,6 @@ from concoord_ray.runtime.pickling.values.values import is_generator_manager
 from concoord_ray.runtime.safe_repr import identity, type_name
 from concoord_ray.runtime.started_iterators import reduce_iterator
 
-#: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
-_BUDGET = 20_000
 #: Items inside a variable's lists, tuples and dicts get their own names, down to this many levels of nesting.
 _LEVELS = 3
 #: The items of a shared container get a name for each path to them, until this many have been revisited.
@@ -69,8 +67,6 @@ class Parts:
     def __init__(self, classes: Iterable[Any], *, has_items: bool = True) -> None:
         """Find the parts of ``classes``, and of all functions they use. With ``has_items``, also name the items."""
         self.values: dict[str, Any] = {}  # All parts, by name.
-        #: The names of the class attributes and globals.
-        self.variables: list[str] = []
         #: The names of the variables, and of all other mutable storage in code: the variables of closures, the defaults
         #: and attributes of functions, and caches.
         self.changeable: dict[str, None] = {}
@@ -100,10 +96,6 @@ class Parts:
     def functions(self) -> list[FunctionType]:
         """The functions that were sent by value, also those inside of wrappers."""
         return [function for _, function in self._functions]
-
-    def digest(self, name: str) -> bytes:
-        """Return the digest of a variable's value."""
-        return digest(self.values[name], budget=_BUDGET, seed=0)
 
     def user_variables(self) -> list[str]:
         """Return the names of all changeable parts, except for caches and the internal records of libraries."""
@@ -147,9 +139,7 @@ class Parts:
     def _add_variable(self, prefix: str, container: Any, key: str, value: Any) -> None:
         """Add an attribute of a class, or an item of a dict of globals."""
         if self._visit_once((identity(container), key)):
-            name = self._add(prefix + key, value)
-            if self._record_if_changeable(name):
-                self.variables.append(name)
+            self._record_if_changeable(self._add(prefix + key, value))
 
     def _record_if_changeable(self, name: str) -> bool:
         """Record a part as changeable, unless it is code. Return whether it is a variable."""

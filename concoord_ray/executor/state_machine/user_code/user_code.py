@@ -71,8 +71,6 @@ class StoredCode(msgspec.Struct, frozen=True):
     pickled: bytes = b""
     #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
-    #: The digest of each variable when the code arrived. Only earlier releases read this field.
-    initial: dict[str, bytes] = {}
     #: The variables that methods have changed since the code arrived.
     changed: tuple[str, ...] = ()
     #: Pickles, by name, of the changed variables and of the functions and variables that objects' data refer to. These
@@ -88,7 +86,7 @@ class StoredCode(msgspec.Struct, frozen=True):
     def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived, given its current ``parts``."""
         initial = self.initial_whole
-        # 1.0.0rc1 saved no initial digests of what default factories use, which is mostly constants.
+        # A stored code may lack the initial digests of what default factories use, which is mostly constants.
         names = (name for name in parts.changeable if name in initial or name not in parts.of_factories)
         return tuple(name for name in names if full_digest(parts.values[name]) != initial.get(name))
 
@@ -147,9 +145,8 @@ class Code:
             id=code_id,
             full_name=f"{received.__module__}:{received.__qualname__}",
             python=PYTHON if collector.classes else None,  # Bytecode needs the same version of Python.
-            initial={name: parts.digest(name) for name in parts.variables},  # For earlier releases only.
             installed=tuple(collector.installed),  # The packages whose classes are imported, not sent by value.
-            # These digests detect changes. They also cover closures, defaults and caches. Snapshots save the name.
+            # These digests detect changes of variables, closures, defaults and caches.
             initial_whole={name: full_digest(parts.values[name]) for name in parts.changeable},
         )
         code = cls(stored)
