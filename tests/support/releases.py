@@ -12,9 +12,7 @@ from pathlib import Path
 
 import pytest
 
-TOO_OLD_RELEASE = "0.8.0"
 COMMITS = {
-    TOO_OLD_RELEASE: "9e644b783a4f23f964ed445b23917122dae2a37a",
     "0.9.0": "a646a63a40f1d83b53f10df2586e81faddfe6219",
     "1.0.0rc1": "eec229d6bd58f1cc2f96fde80bdb77e099786f6e",
     "1.0.0rc2": "d621a8e215a768f2f78bded930d280f9838a3148",
