@@ -141,16 +141,14 @@ class Parts:
         if self._visit_once((identity(container), key)):
             self._record_if_changeable(self._add(prefix + key, value))
 
-    def _record_if_changeable(self, name: str) -> bool:
-        """Record a part as changeable, unless it is code. Return whether it is a variable."""
+    def _record_if_changeable(self, name: str) -> None:
+        """Record a part as changeable, unless it is code."""
         kind = type(self.values[name])
-        is_variable = not issubclass(kind, _NON_VARIABLE_TYPES)
-        if is_variable:
+        if not issubclass(kind, _NON_VARIABLE_TYPES):
             self.changeable[name] = None
         # pydantic adds to an adapter's schema whenever another model uses that. loguru caches which modules may log.
         if is_adapter(kind) or type_name(kind) == "loguru._logger.Logger":
             self.of_libraries.add(name)
-        return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
         """Register a part, and search ``levels`` containers deep in it. Return its name, made unique if necessary."""
