@@ -128,6 +128,7 @@ def restart(
     """
     check_has_members("restart()")
     name = or_default(ensemble)
+    checked_settings(settings)  # Report a wrong keyword before waiting for anything.
     until_s = time.monotonic() + as_seconds(timeout_s)
     if not ray.is_initialized():
         start_or_join_ray()
