@@ -545,7 +545,7 @@ class PriorityQueue(Queue[T]):
         self._sorted_items().remove(item)  # A user's items may compare inconsistently, or raise.
 
     def _sorted_items(self) -> SortedBlocks[_QueueItem]:
-        """Return the items as ``SortedBlocks``, converting the deque of a new queue or of a 1.0.0rc2 snapshot."""
+        """Return the items as ``SortedBlocks``, converting the deque that a new or a restored queue may have."""
         if isinstance(self._items, deque):
             self._items = SortedBlocks(self._items)
         return self._items

@@ -160,7 +160,7 @@ class _ReadyItems:
             self._sorted_priorities().discard(item.priority, int)
 
     def _sorted_priorities(self) -> SortedBlocks[int]:
-        if isinstance(self._priorities, list):  # Snapshots of 1.0.0rc2 store a list.
+        if isinstance(self._priorities, list):  # A snapshot may store a list.
             self._priorities = SortedBlocks(self._priorities)
         return self._priorities
 

@@ -72,8 +72,8 @@ def authors_module(cls: type) -> str:
 def class_to_send(cls: type, recorded_module: str) -> type:
     """Return what to send for ``cls`` to an existing object, whose ``About.module`` is ``recorded_module``.
 
-    An object that stores an installed package's class by value, as do all that 1.0.0rc2 created, keeps receiving it by
-    value. With the empty subclass, an unchanged class would count as a new version, and an edited class would not.
+    An object that stores an installed package's class by value keeps receiving it by value. With the empty subclass,
+    an unchanged class would count as a new version, and an edited class would not.
     """
     has_by_value = LIBRARY_MARK in vars(cls) and package_of(recorded_module) == package_of(cls.__module__)
     return cls.__bases__[0] if has_by_value else cls

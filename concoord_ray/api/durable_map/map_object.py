@@ -339,7 +339,7 @@ class MapOfChunks:
     task: Any = None
     is_pool = False
     signature: Signature = "", {}
-    #: The signature of bound arrays, models and mappings. A map saved by 1.0.0rc1 or 0.9.0 lacks it.
+    #: The signature of bound arrays, models and mappings. A saved map may lack it.
     data_signature: Signature = "", {}
     source: Source = {}, {}
     #: The handles of unnamed objects that ``task`` uses, which keep those alive.
@@ -358,9 +358,9 @@ class MapOfChunks:
     #: One call fetches at most this many bytes of records.
     page_bytes = 0
 
-    #: A run, and its ``data_signature``. A run started by 1.0.0rc1 does not update this, so it may be stale.
+    #: A run, and its ``data_signature``. It is stale if the last run's saved class lacked this attribute.
     _data_of_run: tuple[int, Signature | None] = 0, None
-    #: Likewise a run, and its ``source``, which releases before 1.0.0rc5 do not update.
+    #: Likewise a run, and its ``source``.
     _source_of_run: tuple[int, Source | None] = 0, None
     #: Whether this run has discarded the failures or the queue of an unfinished run, and has added no item yet.
     _was_stopped = False

@@ -235,7 +235,7 @@ def _source_digest(cls: type) -> bytes:
 
 
 def imports_unchanged(about: About, cls: type) -> bool:
-    """Return whether an object imports an unedited user class as a library, as 1.0.0rc3 did under ``python -m``."""
+    """Return whether an object stores a user's class as a library's, by its name, and that class is unedited."""
     if about.module != LIBRARY or authors_module(cls) == LIBRARY:
         return False
     modules = _digest_of(map(_source_text, map(sys.modules.get, library_modules(cls))))
