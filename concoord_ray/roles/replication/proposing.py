@@ -199,9 +199,10 @@ class Batcher:
         """Store the executor's results that go into the next batch, or that determine when it is proposed."""
         self._next_deadline_ns = applied.next_deadline_ns
         self.last_token = applied.last_token
-        self._horizon_ns = None  # Clear the horizon, quotas, outbox and timers: the events restate what still holds.
+        # The events below restate the horizon, the quotas, the outbox batch and the timers, so drop the previous ones.
+        self._horizon_ns = None
         self._over_quota_sessions = ()
-        if self.outbox_schedule.pending:
+        if self.outbox_schedule.pending:  # Besides dropping the batch, this decides when the next may be proposed.
             self.outbox_schedule.on_executed(applied.next_slot, self._replica.leader.next_slot)
         if self.timer_slices.candidates:
             self.timer_slices.set_candidates((), applied.next_slot)

@@ -120,7 +120,8 @@ class Code:
         self.classes: dict[Any, Any] = {}
         #: The ``classes`` that have a full name, by that name.
         self.names: dict[str, Any] = {}
-        #: The cache of ``interface_of``: its last (method flags, description), without and with the built-in methods.
+        #: The last argument and result of ``interface_of``. It is also a flag: ``cache_sweep`` takes a code that has
+        #: one for the class of a replicated object.
         self.interface: tuple[_Interface, _Interface] | None = None
         #: While a snapshot is being loaded: the values inside variables that data refer to but have no stable path.
         self.unnamed: dict[str, Any] = {}
