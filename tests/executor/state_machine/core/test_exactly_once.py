@@ -9,7 +9,14 @@ from concoord_ray.protocol.applied import LeaseGranted, SessionEnded
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Acknowledge, Call, Entry, ExpireSession, Lookup, OpenSession, encode_message
 from tests.executor.state_machine.log import Client, Log, calling, refused, result
+from tests.executor.state_machine.restored import AlwaysRestoredLog
 from tests.executor.state_machine.samples import Register
+
+
+@pytest.fixture(params=[Log, AlwaysRestoredLog])
+def log(request: pytest.FixtureRequest) -> Log:
+    """Run each test also beside a state machine that is restored before every slot, and must give the same replies."""
+    return request.param()
 
 
 @pytest.fixture
