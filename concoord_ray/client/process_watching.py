@@ -11,9 +11,9 @@ import logging
 import os
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import NamedTuple
 
+from concoord_ray.interpreter.process_stat import read_stat
 from concoord_ray.roles.messaging.wire import WatchProcess
 
 logger = logging.getLogger(__name__)
@@ -25,12 +25,9 @@ _PIDFD_OPEN = 434
 def start_time(pid: int) -> int | None:
     """Return a process's start time in clock ticks since boot; None if there is no such process, or no way to know."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
+        return read_stat(pid).start_ticks
     except OSError:
         return None
-    # The start time is field 22. Field 2 is the name in brackets, which may have spaces, so count from field 3.
-    _, _, after_name = stat.rpartition(")")
-    return int(after_name.split()[22 - 3])
 
 
 def _open_pidfd(pid: int) -> int:

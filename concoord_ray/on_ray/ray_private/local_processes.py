@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from concoord_ray.interpreter.process_stat import read_stat
 from concoord_ray.on_ray.ray_private import signs_of_change
 
 _GCS = "--gcs-address="
@@ -56,8 +57,7 @@ def _commands() -> Iterator[tuple[int, list[str]]]:
     if sys.platform == "linux":
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):  # The process has ended.
-                # The second field of ``stat`` is the name in brackets, which may have spaces. The parent is the fourth.
-                parent = int((process / "stat").read_bytes().rpartition(b")")[2].split()[1])
+                parent = read_stat(int(process.name)).parent
                 yield parent, os.fsdecode((process / "cmdline").read_bytes()).split("\0")
     else:
         listed = subprocess.check_output(["ps", "-Aww", "-o", "ppid=,args="], timeout=_PS_TIMEOUT_S)

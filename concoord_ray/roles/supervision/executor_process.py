@@ -18,11 +18,12 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import cast
 
 import msgspec
 
 from concoord_ray.config import LARGEST_FRAME_BYTES
+from concoord_ray.interpreter.process_stat import ProcessStat, read_stat
 from concoord_ray.protocol.commands import LARGE_BYTES, encode_message
 from concoord_ray.protocol.execution_marker import SIZE_BYTES, Position, position_in
 from concoord_ray.protocol.executor_messages import READ_BYTES, Execute, ExecutorRequest, ExecutorResponse, Fork
@@ -47,18 +48,12 @@ _SANDBOX_FOLDER = Path(__file__).parents[2] / "executor" / "sandbox"
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 #: The signal's name and the innermost frame in a report of ``faulthandler``.
 _CRASH = re.compile(r'Fatal Python error: (.*)\n(?s:.*?)File "(.*)", line (\d+)')
+#: Stands for a process that has ended, and for every process on a system without /proc.
+_UNKNOWN = ProcessStat(state="", parent=0, cpu_s=0.0, start_ticks=0)
 _decode = msgspec.msgpack.Decoder(ExecutorResponse).decode
 
 #: A function that is called with each response of a process, and with None when the process has died.
 Receiver = Callable[["ExecutorProcess", "ExecutorResponse | None"], None]
-
-
-class _Stat(NamedTuple):
-    """Fields of /proc/PID/stat."""
-
-    #: A letter; empty if there is no such file.
-    state: bytes
-    cpu_s: float
 
 
 class ExecutorProcess:
@@ -162,29 +157,27 @@ class ExecutorProcess:
 
     def is_stopped(self) -> bool:
         """Return whether a signal or a debugger has stopped the process. Always False except on Linux."""
-        return self._stat().state in (b"T", b"t")
+        return self._stat().state in ("T", "t")
 
     def is_asleep(self) -> bool:
         """Return whether the process waits for something other than a CPU or a disk. Always True except on Linux."""
-        return self._stat().state in (b"S", b"")
+        return self._stat().state in ("S", "")
 
     def measure_starved_s(self, elapsed_s: float) -> float:
         """Return for how much of the time since the last call the process was runnable or stopped, but got no CPU.
 
         The kernel's counter would not do, since it grows only when the wait is over. Always 0 except on Linux.
         """
-        state, cpu_s = self._stat()
-        used_s = cpu_s - self._cpu_s
-        self._cpu_s = cpu_s
-        return max(0.0, elapsed_s - used_s) if state in (b"R", b"T") else 0.0
+        stat = self._stat()
+        used_s = stat.cpu_s - self._cpu_s
+        self._cpu_s = stat.cpu_s
+        return max(0.0, elapsed_s - used_s) if stat.state in ("R", "T") else 0.0
 
-    def _stat(self) -> _Stat:
+    def _stat(self) -> ProcessStat:
         try:
-            state, *fields = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2].split()
+            return read_stat(self.pid)
         except OSError:
-            return _Stat(b"", 0.0)
-        user_ticks, system_ticks = map(int, fields[10:12])
-        return _Stat(state, (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK"))
+            return _UNKNOWN
 
     def cause_of_death(self) -> str:
         """Return a ``FaultRecord.cause`` that says how the process died, from its crash report if there is one."""

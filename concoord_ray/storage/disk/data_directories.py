@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from concoord_ray.errors import StorageBusy, StorageError
+from concoord_ray.interpreter.process_stat import read_stat
 from concoord_ray.storage.disk.durable_writes import open_privately
 
 logger = logging.getLogger(__name__)
@@ -56,18 +57,13 @@ def describe_holder(directory: Path) -> str:
     with suppress(OSError, ValueError):  # The process may have ended, or be on another machine.
         pid = int((directory / LOCK_NAME).read_bytes())
         text = f"process {pid}"
-        raylet = _parent_of(pid)
-        starter = _parent_of(raylet)
+        raylet = read_stat(pid).parent
+        starter = read_stat(raylet).parent
         if Path(f"/proc/{raylet}/comm").read_bytes() == b"raylet\n" and starter != 1:  # Process 1 adopts orphans.
             program, *arguments = Path(f"/proc/{starter}/cmdline").read_text(errors="replace").split("\0")
             script = next((word for word in arguments if word.endswith(".py")), program)  # The rest may be secret.
             text += f", whose Ray runs under process {starter} ({Path(script).name})"
     return text
-
-
-def _parent_of(pid: int) -> int:
-    _state, parent, *_ = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    return int(parent)
 
 
 class DirectoryLock:
