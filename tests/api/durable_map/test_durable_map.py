@@ -10,6 +10,7 @@ import logging
 import math
 import os
 import pickle
+import re
 import sys
 import threading
 from collections import Counter, UserDict
@@ -29,6 +30,7 @@ import pandas as pd
 import pydantic
 import pytest
 import ray
+from rich.text import Text
 
 import concoord_ray as concoord
 from concoord_ray.api.durable_map import durable_maps
@@ -322,9 +324,13 @@ def test_it_shows_a_bar_on_a_terminal_and_lines_elsewhere(monkeypatch: pytest.Mo
     monkeypatch.setattr(sys, "stderr", log := io.StringIO())
     concoord.durable_map(abs, range(5), name="map")
     assert log.getvalue().startswith("map: 0 of 5 done, 0 reused\nmap: 5 of 5 done, 0 reused, ")
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "100")
     monkeypatch.setattr(sys, "stderr", terminal := type("Terminal", (io.StringIO,), {"isatty": lambda _: True})())
     concoord.durable_map(abs, range(10), name="map")
-    assert terminal.getvalue().startswith("\rmap [##########          ] 5 of 10 done, 5 reused")
+    first, *_, last = Text.from_ansi(terminal.getvalue().replace("\r", "\n").rstrip()).plain.strip().splitlines()
+    assert re.fullmatch("map [━╸╺ -]+ 5 of 10 done, 5 reused", first)
+    assert re.match("map [━-]+ 10 of 10 done, 5 reused", last)
 
 
 async def asynchronous(item: Any) -> None:
