@@ -19,7 +19,12 @@ HARMLESS: dict[str, str] = {
     f"tag:{tag} has lost: {kind} _has_warned": "It only limited a warning, and nothing reads it."
     for tag in ("Set", "replicated Set")
     for kind in ("attribute", "default")
-} | {"record:StoredCode has lost: initial: Dict[Str, Bytes] = ...": "Nothing reads it, and unknown keys are ignored."}
+}
+HARMLESS["record:StoredCode has lost: initial: Dict[Str, Bytes] = ..."] = "Nothing reads it. Unknown keys are ignored."
+HARMLESS |= {
+    f"concoord_ray:{function} has lost: keyword name": "Programs call it, and replicated methods cannot."
+    for function in ("backup", "flush", "init", "recover", "restart", "shutdown", "status", "take_over")
+}
 #: The tags that no golden file can have, each with the reason.
 NEVER_SAVED = {"StoredHandle": "Its instances are saved as calls of stored_handle."}
 
