@@ -8,7 +8,7 @@ The path of a call, from its caller to the leader:
 - ``call_order``: FIFO client order. ``calls_awaiting_refs``: calls whose ``ObjectRef`` arguments are not ready.
   ``pacing``: throttles a loop of calls, so that other threads do not wait long behind it.
 - ``request_retries``: retries a request until it is answered. ``leader_tracking``: finds the leader. Neither does I/O.
-- ``leader_connection``: connects those two to the replicas.
+- ``leader_connection``: connects those two to the replicas. ``session_connection``: adds the session and the gateway.
 
 One call:
 

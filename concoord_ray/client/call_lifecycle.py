@@ -42,15 +42,10 @@ from concoord_ray.client.call_timeouts import CallTimeouts
 from concoord_ray.client.calls import is_refused_as, unpack
 from concoord_ray.client.calls_awaiting_refs import HeldCalls
 from concoord_ray.client.ended_tasks import TasksWithGrants
-from concoord_ray.client.gateway_connection import GatewayConnection
 from concoord_ray.client.large_results import ResultDownload
-from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.loss_errors import (
     NO_LOSS,
-    LossNotice,
-    closed_client_error,
     expiry_error,
-    replaced_ensemble_error,
     unsent_expiry_error,
 )
 from concoord_ray.client.pacing import Mark
@@ -71,7 +66,7 @@ from concoord_ray.client.pending_call import (
     local_reply,
 )
 from concoord_ray.client.request_retries import CallOutcome, Failed, Key
-from concoord_ray.client.session import ClientSessions
+from concoord_ray.client.session_connection import SessionConnection
 from concoord_ray.client.unreadable_items import READ_WITHIN_S
 from concoord_ray.errors import (
     CallCancelled,
@@ -86,8 +81,7 @@ from concoord_ray.errors import (
     ResultTooLarge,
     SessionExpired,
 )
-from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.client_messages import Kept, Read, Reply, Request
+from concoord_ray.protocol.client_messages import Read, Reply, Request
 from concoord_ray.protocol.commands import (
     OUT_OF_ORDER,
     OWN,
@@ -108,10 +102,8 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.protocol.lineage import is_recovery
 from concoord_ray.protocol.net.loop_logs import loop_safe_logger
-from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
-from concoord_ray.roles.messaging.wire import Serving, ShuttingDown, WireMessage
+from concoord_ray.roles.messaging.member_directory import Boot, Discovery
 
 logger = loop_safe_logger(__name__)
 
@@ -136,7 +128,7 @@ _NOT_SENT = "The call was cancelled before it was sent."
 _MAY_HAVE_RUN = "The call was cancelled. If its method had run by then, what it did remains in effect."
 
 
-class CallTracker(LeaderConnection):
+class CallTracker(SessionConnection):
     """The unfinished calls of this process to one ensemble."""
 
     def __init__(
@@ -157,9 +149,7 @@ class CallTracker(LeaderConnection):
         known. ``limits`` returns the usage of the in-flight limits, which keepalives report for the status. ``on_stop``
         is called when no more calls can be made. ``on_tick`` runs the finalizers of garbage-collected objects.
         """
-        super().__init__(boot, None, discovery)
-        self.gateway = GatewayConnection(self.messenger, gateway)
-        self.sessions = ClientSessions(self.requests, boot.config, description)
+        super().__init__(boot, discovery, description, gateway)
         self.timeouts = CallTimeouts(
             boot.config,
             self.requests,
@@ -168,21 +158,14 @@ class CallTracker(LeaderConnection):
             abandon=self._abandon_timed_out,
         )
         self.tasks = TasksWithGrants(is_task_running)  # The Ray tasks whose locks are released when they end.
-        #: Whether the ensemble was shut down, or another ensemble has taken its name.
-        self.is_gone = False
-        #: Whether the ensemble is gone because a recovered ensemble has taken over its state.
-        self.is_recovered = False
         #: Unnamed objects whose last handle in this process is gone. The next tick drops the references to them.
         self.unused: list[HandleRef] = []
         #: How many calls of this process's callers have been answered.
         self.answer_count = 0
-        self._loss = LossNotice()  # Tracks whether a restart or recovery has lost grants, until a caller is told.
         self._config = boot.config
         self._limits = limits
         self._on_stop = on_stop
         self._on_tick = on_tick
-        #: The gateway's report of who leads, so that calls can be sent as soon as that replica connects. May be empty.
-        self._gateway_hint = Serving()
         #: The ``QUEUED`` calls, waiting respectively for ObjectRefs, for earlier calls or a session, and for a retry.
         self._held_calls = HeldCalls()
         self._order = CallOrder()
@@ -298,12 +281,6 @@ class CallTracker(LeaderConnection):
     # Callable from any thread. The fast path uses these methods to move a call from ``NEW`` to ``ANSWERED``
     # or ``DONE``.
 
-    @property
-    def session_id(self) -> int | None:
-        """The number of the session, None unless one is open."""
-        session = self.sessions.current
-        return None if session is None else session.id
-
     def await_arguments(self, call: PendingCall) -> None:
         """Mark a call that is about to begin as waiting for ``ObjectRef`` arguments, which ``complete`` supplies."""
         call.awaits_dependencies = True
@@ -318,15 +295,6 @@ class CallTracker(LeaderConnection):
         if self._held_calls.queues and self._held_calls.holds_back(call):  # Check first: held calls move to ``_order``.
             return False
         return self._order.is_clear and not call.is_terminate
-
-    def is_handing_over(self) -> bool:
-        """Return whether calls wait for a hand-over to another cluster that is making progress."""
-        return self.requests.leadership.is_handing_over(time.monotonic())
-
-    def may_have_expired(self) -> bool:
-        """Return whether the session has ended, or may have ended because its lease was not renewed in time."""
-        session = self.sessions.current
-        return session is None or session.may_be_lost(time.monotonic())
 
     def assign_seq(self, call: PendingCall) -> Entry | None:
         """Assign the session's next seq to a call, and return its entry.
@@ -364,33 +332,6 @@ class CallTracker(LeaderConnection):
         else:
             self._acknowledge(call)
         call.end(reply)
-
-    @property
-    def last_used(self) -> str:
-        """The id of the last ensemble whose state this process has seen; empty if it has seen none."""
-        if self._loss.previous_ensemble:
-            return self._loss.previous_ensemble
-        return "" if self.sessions.last_id == OWN else self.messenger.boot.ensemble
-
-    @property
-    def left_session(self) -> int:
-        """The session whose grants this process would lose without notice, if its ensemble stopped now; or ``OWN``."""
-        current = self.sessions.id_with_grants
-        return current if self._loss.previous_session == OWN else self._loss.previous_session
-
-    def inherit_loss(self, previous: str, left_session: int = OWN) -> None:
-        """Make the next method call report what this process has lost since it used the ensemble ``previous``.
-
-        There is a loss after a recovery, and after a restart if the previous client's ``left_session`` held a grant.
-        """
-        self._loss.expect(previous, left_session, ensemble=self.messenger.boot.ensemble)
-
-    def closed_error(self, *, may_have_run: bool, is_release: bool = False) -> ConcoordError:
-        """Return the error for a call that has not ended when this client is closed."""
-        name = self.messenger.boot.name
-        if self.is_recovered:
-            return replaced_ensemble_error(name, may_have_run=may_have_run, is_release=is_release)
-        return closed_client_error(name, is_gone=self.is_gone, may_have_run=may_have_run)
 
     # Sending.
 
@@ -757,13 +698,6 @@ class CallTracker(LeaderConnection):
             self.sessions.open(_new_nonce(), time.monotonic())
             self._open_early(self.gateway.member)
 
-    def _open_early(self, peer: Member | None) -> None:
-        """Save round trips by asking a replica or the gateway for the session before the leader is known."""
-        session = self.sessions.current
-        opening = None if session is None else session.opening
-        if opening is not None and peer is not None and self.requests.leader is None:
-            self.messenger.send(peer, opening)
-
     def update_lease(self, call: PendingCall | None) -> None:
         """Set the session's lease to the longest that a ``with concoord.lease(...)`` block asks for, or to the default.
 
@@ -779,17 +713,6 @@ class CallTracker(LeaderConnection):
             call = PendingCall(command, flags=RELEASES)  # The flag has it retried until it is answered, like a release.
             call.outcome = NO_RESULT  # Nobody waits for it.
             self.begin(call)
-
-    @override
-    def connected(self, member: Member) -> None:
-        """Use a newly connected replica at once, since waiting for it to announce its role would cost a round trip."""
-        super().connected(member)
-        hint = self._gateway_hint
-        if member == hint.leader and hint.leading is not None:
-            self._gateway_hint = Serving()  # Use the hint only once, and only if no replica has claimed to lead.
-            self.receive(member, [hint.leading] if self.leader is None else [])
-        elif member.role is Role.REPLICA:
-            self._open_early(member)
 
     def _opening_ended(self, outcome: CallOutcome) -> None:
         """Handle the outcome of ``OpenSession``: fail the queued calls on an error, or else set up the new session."""
@@ -834,16 +757,10 @@ class CallTracker(LeaderConnection):
 
     # The end of the ensemble.
 
-    def replaced_by(self, following: str) -> None:
-        """Record whether the successor ensemble, with id ``following``, is a recovery. Any thread may call this."""
-        self.is_recovered |= is_recovery(self.messenger.boot.ensemble, following)
-
+    @override
     def gone(self, following: str = "") -> None:
         """End all unfinished calls and stop, since the ensemble is gone. ``following`` is its successor's id."""
-        self.replaced_by(following)
-        self._loss.leave_behind(self.sessions.id_with_grants)
-        self.sessions.forget()
-        self.is_gone = True
+        super().gone(following)
         self._on_stop()
         self.abandon()
 
@@ -893,51 +810,6 @@ class CallTracker(LeaderConnection):
         for call in awaiting:
             call.end(_IS_LOST)
             self.cancel(call)
-
-    @override
-    def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """Handle the gateway's greeting, shutdown notice or ``OpenSession`` reply. Delegate replicas' messages.
-
-        ``served_by`` starts to use the gateway. It may have restarted, so it is sent the results for all unresolved
-        ``ObjectRef``s. The greeting, ``Serving``, names the leader. If this process is not connected to that replica
-        yet, the hint is stored, so that calls can be sent as soon as it connects, before it announces that it leads.
-        """
-        if source.role is not Role.GATEWAY:
-            super().receive(source, messages)
-            return
-        for message in messages:
-            if type(message) is ShuttingDown:
-                self.gateway.served_by(source)  # First, so that the failures of refs can still be delivered through it.
-                self.gone(message.following)  # The argument is the id of the successor ensemble, if there is one.
-            elif type(message) is Serving:
-                self.gateway.served_by(source)
-                self._gateway_hint = Serving() if message.leader in self._replicas.values() else message
-                self._open_early(source)  # While no leader is known, ask the gateway for the session, to save time.
-            elif type(message) is Reply:  # The gateway has opened the session.
-                self.requests.answered(message, time.monotonic())
-                self.flush()
-
-    @override
-    def disconnected(self, member: Member) -> None:
-        super().disconnected(member)
-        if member == self.gateway.member:
-            self.gateway.member = None
-
-    @override
-    def directory_changed(self, directory: Directory) -> None:
-        super().directory_changed(directory)
-        self.gateway.dial()
-
-    @override
-    def lease_renewed(self, message: Kept) -> None:
-        if self.sessions.current is not None:
-            self.sessions.current.on_renewed(message)
-
-    @override
-    def handing_over(self, as_of_s: float, now_s: float) -> None:
-        super().handing_over(as_of_s, now_s)
-        if self.sessions.current is not None:
-            self.sessions.current.handing_over(as_of_s, now_s)
 
     @override
     def broken(self, error: BaseException) -> None:
