@@ -10,6 +10,7 @@ import dataclasses
 import inspect
 import json
 import pkgutil
+import re
 import sys
 from pathlib import Path
 from typing import Any, get_args
@@ -63,6 +64,15 @@ _ACTORS = (
     "on_ray.cluster.actors:RoleActor on_ray.cluster.actors:ReplicaActor on_ray.cluster.actors:GatewayActor",
     "on_ray.cluster.reconciler:ReconcilerActor on_ray.handover.controller:ControllerActor",
 )
+#: The present names of what the golden files call otherwise. Only names that are not encoded may be here: those of
+#: records that are never pickled, and, with a colon, the fields of records that are encoded as arrays.
+_RENAMED: dict[str, str] = {}
+
+
+def read_golden(path: Path) -> Any:
+    """Return the content of a golden description, with the present names."""
+    text = path.read_text(encoding="utf-8")
+    return json.loads(re.sub(r"\w+(?::(?= ))?", lambda word: _RENAMED.get(word[0], word[0]), text))
 
 
 def named(lines: tuple[str, ...]) -> dict[str, Any]:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import copy
-import json
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from concoord_ray.protocol.version_compatibility import ADDITIONS
-from tests.formats.callers import GOLDEN, description
+from tests.formats.callers import GOLDEN, description, read_golden
 
 NOW = description()
-LAST = json.loads(GOLDEN.read_text(encoding="utf-8")) if GOLDEN.exists() else NOW
+LAST = read_golden(GOLDEN) if GOLDEN.exists() else NOW
 after_a_release = pytest.mark.skipif(not GOLDEN.exists(), reason="no release has callers that this one must serve")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 import zipfile
@@ -11,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.formats.callers import read_golden
 from tests.formats.saved_names import GOLDEN, facts_of, tagged_code
 
-RECORDED: dict[str, list[str]] = json.loads(GOLDEN.read_text(encoding="utf-8"))
+RECORDED: dict[str, list[str]] = read_golden(GOLDEN)
 #: Each text of ``changes`` that breaks no saved data, with the reason: a ``__setstate__`` converts them, for example.
 HARMLESS: dict[str, str] = {
     f"tag:{tag} has lost: {kind} _has_warned": "It only limited a warning, and nothing reads it."
