@@ -12,7 +12,16 @@ from concoord_ray.client.leader_tracking import Absence
 from concoord_ray.client.request_retries import CallOutcome, RequestSender, ToReplica
 from concoord_ray.errors import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.client_messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply, ShowOutput
+from concoord_ray.protocol.client_messages import (
+    Busy,
+    HandingOver,
+    HeldUp,
+    Leading,
+    LeaseRenewed,
+    NotLeader,
+    Reply,
+    ShowOutput,
+)
 from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
 from concoord_ray.roles.messaging.messenger import SILENT_AFTER_S, MessageHandler, Messenger
@@ -95,7 +104,7 @@ class LeaderConnection(MessageHandler):
                 return OtherVersion(f"This process cannot use the ensemble {self.messenger.boot.name!r}: {refusal}")
         return None
 
-    def lease_renewed(self, message: Kept) -> None:
+    def lease_renewed(self, message: LeaseRenewed) -> None:
         """Handle the leader's confirmation that it has renewed a lease. By default this does nothing."""
 
     def handing_over(self, as_of_s: float, now_s: float) -> None:
@@ -144,9 +153,9 @@ class LeaderConnection(MessageHandler):
             return  # Not a replica, or an incarnation that has been replaced.
         now_s = time.monotonic()
         for message in messages:
-            if type(message) is Kept:  # The session's lease was renewed. It also shows who leads, so it is passed on.
+            if type(message) is LeaseRenewed:  # It also shows who leads, so it is passed on.
                 self.lease_renewed(message)
-            if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept, HeldUp)):
+            if isinstance(message, (Reply, Leading, NotLeader, Busy, LeaseRenewed, HeldUp)):
                 self.requests.receive(source.index, message, now_s)
             elif type(message) is ShowOutput:  # Text that this process's calls have printed.
                 self.show_output(message.output)

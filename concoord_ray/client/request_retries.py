@@ -48,8 +48,8 @@ from concoord_ray.protocol.client_messages import (
     Busy,
     HeldUp,
     KeepAlive,
-    Kept,
     Leading,
+    LeaseRenewed,
     NotLeader,
     Read,
     Reply,
@@ -365,7 +365,7 @@ class RequestSender:
             self.leadership.on_follower(index, message, now_s)
         elif isinstance(message, Busy):
             self._handle_busy((message.session, message.seq), now_s)
-        if isinstance(message, Kept):  # A lease renewal, which only a leader sends.
+        if isinstance(message, LeaseRenewed):  # A lease renewal, which only a leader sends.
             self.leadership.on_renewal(index, now_s)
         else:
             self.leadership.on_message(index, now_s)  # Any message shows that the replica is alive.

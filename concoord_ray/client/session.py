@@ -17,7 +17,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.client_messages import (
     KeepAlive,
-    Kept,
+    LeaseRenewed,
     Reply,
     Request,
 )
@@ -140,7 +140,7 @@ class ClientSession:
         if self._acknowledge_at_s is None:
             self._acknowledge_at_s = now_s + self._acknowledge_after_s
 
-    def on_renewed(self, message: Kept) -> None:
+    def on_renewed(self, message: LeaseRenewed) -> None:
         """Record that the leader renewed the lease."""
         if message.session == self.id:
             self._renewed_at_s = max(self._renewed_at_s, message.sent_ns / 1e9)

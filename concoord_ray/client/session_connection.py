@@ -16,7 +16,7 @@ from concoord_ray.client.loss_errors import LossNotice, closed_client_error, rep
 from concoord_ray.client.session import ClientSessions
 from concoord_ray.errors import ConcoordError
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.client_messages import Kept, Reply
+from concoord_ray.protocol.client_messages import LeaseRenewed, Reply
 from concoord_ray.protocol.commands import OWN
 from concoord_ray.protocol.lineage import is_recovery
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
@@ -151,7 +151,7 @@ class SessionConnection(LeaderConnection):
         self.gateway.dial()
 
     @override
-    def lease_renewed(self, message: Kept) -> None:
+    def lease_renewed(self, message: LeaseRenewed) -> None:
         if self.sessions.current is not None:
             self.sessions.current.on_renewed(message)
 

@@ -40,7 +40,7 @@ class KeepAlive(_ServiceMessage, frozen=True, array_like=True, tag=22):
     limits: dict[str, float] = {}
 
 
-class Kept(_ServiceMessage, frozen=True, array_like=True, tag=27):
+class LeaseRenewed(_ServiceMessage, frozen=True, array_like=True, tag=27):
     """Leader to client: the heartbeat's ack. The lease was renewed at some moment after the client sent ``sent_ns``."""
 
     session: int
@@ -125,5 +125,5 @@ class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
 
 
 ServiceMessage = Union[
-    Request, Read, KeepAlive, Kept, Reply, ShowOutput, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst
+    Request, Read, KeepAlive, LeaseRenewed, Reply, ShowOutput, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst
 ]

@@ -26,7 +26,7 @@ from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.client.session import ClientSession
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import named_actors
-from concoord_ray.protocol.client_messages import Kept, Request
+from concoord_ray.protocol.client_messages import LeaseRenewed, Request
 from concoord_ray.protocol.commands import Call
 from concoord_ray.testing import Faults
 from tests.integration.machines import with_descendants
@@ -207,7 +207,7 @@ class _Sessions(LeaderConnection):
         session.opened(unpack(outcome))
         self.requests.submit(Request(session.entry(self._wait)), time.monotonic())
 
-    def lease_renewed(self, message: Kept) -> None:
+    def lease_renewed(self, message: LeaseRenewed) -> None:
         if message.session:
             self._open[message.session].on_renewed(message)
 

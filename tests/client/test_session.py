@@ -9,7 +9,16 @@ from concoord_ray.client.request_retries import Failed, RequestSender, ToReplica
 from concoord_ray.client.session import ClientSession, ClientSessions
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown, Overloaded, QuorumLost
-from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
+from concoord_ray.protocol.client_messages import (
+    Busy,
+    KeepAlive,
+    Leading,
+    LeaseRenewed,
+    NotLeader,
+    Read,
+    Reply,
+    Request,
+)
 from concoord_ray.protocol.commands import OWN, REFUSED, Cancel, Entry, OpenSession, Outcome, Refusal, encode_message
 from concoord_ray.protocol.decoding import decode_command
 
@@ -335,7 +344,7 @@ def ticked(one: RequestSender, from_s: float, to_s: float, *, answers: bool = Fa
             assert message.session == 0
             asked.append(index)
             if answers:
-                one.receive(index, Kept(0, message.sent_ns), tenth / 10)
+                one.receive(index, LeaseRenewed(0, message.sent_ns), tenth / 10)
     return asked
 
 
@@ -357,7 +366,7 @@ def test_the_leader_is_not_probed_while_other_messages_arrive() -> None:
     one = requests()
     one.submit(request(1), 0.0)
     for second in range(round(3 * PATIENCE_S)):
-        one.receive(0, Kept(5, 0), float(second))
+        one.receive(0, LeaseRenewed(5, 0), float(second))
         assert ticked(one, second, second + 1) == []
     assert one.leader == 0
 
@@ -379,7 +388,7 @@ def test_a_silent_leader_is_lost_until_it_answers_again() -> None:
     one.submit(request(3), PATIENCE_S + 1)
     assert sent(one) == []
     assert set(ticked(one, PATIENCE_S + 1, PATIENCE_S + 5)) == {0}
-    one.receive(0, Kept(0, 0), PATIENCE_S + 5)
+    one.receive(0, LeaseRenewed(0, 0), PATIENCE_S + 5)
     assert sent(one) == [(0, request(2)), (0, request(3))]
     ticked(one, PATIENCE_S + 5, 4 * PATIENCE_S, answers=True)
     assert ended(one) == []
@@ -390,7 +399,7 @@ def test_a_leader_that_was_silent_does_not_displace_its_successor() -> None:
     one.submit(request(), 0.0)
     ticked(one, 0, PATIENCE_S + 1)
     one.receive(1, Leading(), PATIENCE_S + 1)
-    one.receive(0, Kept(0, 0), PATIENCE_S + 2)
+    one.receive(0, LeaseRenewed(0, 0), PATIENCE_S + 2)
     assert one.leader == 1
     one.disconnected(1, PATIENCE_S + 3)
     assert one.leader == 0
@@ -525,10 +534,10 @@ def test_the_lease_may_be_lost_once_its_last_renewal_is_too_old() -> None:
     one.tick(1.0)
     ((_, keep_alive),) = sent(sender)
     assert isinstance(keep_alive, KeepAlive)
-    one.on_renewed(Kept(keep_alive.session, keep_alive.sent_ns))
+    one.on_renewed(LeaseRenewed(keep_alive.session, keep_alive.sent_ns))
     assert not one.may_be_lost(1.0 + LEASE_S)
     assert one.may_be_lost(1.1 + LEASE_S)
-    one.on_renewed(Kept(keep_alive.session + 1, int(9e9)))
+    one.on_renewed(LeaseRenewed(keep_alive.session + 1, int(9e9)))
     assert one.may_be_lost(1.1 + LEASE_S)
 
 
@@ -578,7 +587,7 @@ def test_connected_replicas_are_probed_while_there_is_no_leader() -> None:
 def test_a_replica_that_answers_a_probe_becomes_the_leader() -> None:
     one = sender_with_a_call()
     one.connected(0, 0.0)
-    one.receive(0, Kept(0, 0), 0.1)
+    one.receive(0, LeaseRenewed(0, 0), 0.1)
     assert one.leader == 0
     assert one.outbox == [(0, CALL)]
 
@@ -587,7 +596,7 @@ def test_a_replica_that_answers_a_probe_does_not_displace_a_leader() -> None:
     one = sender_with_a_call()
     one.receive(1, Leading(), 0.0)
     one.connected(0, 0.0)
-    one.receive(0, Kept(0, 0), 0.1)
+    one.receive(0, LeaseRenewed(0, 0), 0.1)
     assert one.leader == 1
 
 

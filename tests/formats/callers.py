@@ -66,7 +66,9 @@ _ACTORS = (
 )
 #: The present names of what the golden files call otherwise. Only names that are not encoded may be here: those of
 #: records that are never pickled, and, with a colon, the fields of records that are encoded as arrays.
-_RENAMED: dict[str, str] = {}
+_RENAMED: dict[str, str] = {
+    "Kept": "LeaseRenewed",
+}
 
 
 def read_golden(path: Path) -> Any:

@@ -19,7 +19,7 @@ from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import SliceExecuted
 from concoord_ray.protocol.batches import NOOP
-from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request
+from concoord_ray.protocol.client_messages import KeepAlive, LeaseRenewed, Read, Reply, Request
 from concoord_ray.protocol.commands import Command, Entry
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.roles.replication.anti_entropy import AntiEntropy
@@ -245,7 +245,7 @@ class Cluster:
             for to, message in to_clients:
                 for client in self.clients:
                     if client.me == to and self._reach(node.me, to):
-                        if isinstance(message, Kept):
+                        if isinstance(message, LeaseRenewed):
                             client.session.on_renewed(message)
                         client.requests.receive(node.me.index, message, self.now_s)
                         moved = True

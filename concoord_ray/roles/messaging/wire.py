@@ -39,8 +39,8 @@ from concoord_ray.protocol.client_messages import (
     HandingOver,
     HeldUp,
     KeepAlive,
-    Kept,
     Leading,
+    LeaseRenewed,
     NotLeader,
     Read,
     Reply,
@@ -117,13 +117,13 @@ class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_fie
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, Differences, FaultRecord,
-    Request, Read, KeepAlive, Kept, Reply, ShowOutput, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst,
+    Request, Read, KeepAlive, LeaseRenewed, Reply, ShowOutput, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst,
     Report, Directory, AskDirectory, Moved, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip
 
 #: Messages that overtake large values in the send queue: heartbeats, and small messages on which the progress of
 #: consensus depends.
-URGENT = frozenset((P1a, P2b, Ping, Pong, Heartbeat, Progress, CatchUp, Following, NewerView, KeepAlive, Kept))
+URGENT = frozenset((P1a, P2b, Ping, Pong, Heartbeat, Progress, CatchUp, Following, NewerView, KeepAlive, LeaseRenewed))
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(WireMessage).decode

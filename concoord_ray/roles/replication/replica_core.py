@@ -37,7 +37,7 @@ from concoord_ray.protocol.applied import (
     SnapshotLoaded,
     SystemStateDiverged,
 )
-from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request, ServiceMessage
+from concoord_ray.protocol.client_messages import KeepAlive, LeaseRenewed, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Quarantine, Reading, encode_message
 from concoord_ray.protocol.executor_results import Differences
 from concoord_ray.protocol.user_code_faults import FaultRecord
@@ -262,7 +262,7 @@ class ReplicaCore:
     def _receive_keep_alive(self, client: Member, message: KeepAlive, now_s: float) -> None:
         """On the leader, renew a session's lease, and confirm the renewal to the client if that is safe."""
         if message.session == NO_SESSION:  # The sender only asks whether the leader is alive.
-            self.outbox.send(client, Kept(NO_SESSION, message.sent_ns))
+            self.outbox.send(client, LeaseRenewed(NO_SESSION, message.sent_ns))
             return
         self.leases.record_caller(message)  # For the status: the client's version, and how near it is to its limits.
         is_open = self.leases.renew(message.session, now_s)
@@ -270,7 +270,7 @@ class ReplicaCore:
         # expire the session while its client still relies on its locks.
         silence_s = now_s - self.replica.majority_heard_at_s
         if is_open and silence_s <= _HEARD_HEARTBEATS * self._config.heartbeat_interval_s:
-            self.outbox.send(client, Kept(message.session, message.sent_ns))
+            self.outbox.send(client, LeaseRenewed(message.session, message.sent_ns))
             self.output.record_renewal(message.session, client)  # Printed text of the session now goes here.
 
     # The executor's results.

@@ -9,7 +9,7 @@ import pytest
 
 from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.paxos.messages import Ballot, Decisions, Heartbeat, Member, P1b, P2a, Ping, PValue, Role, Send
-from concoord_ray.protocol.client_messages import Kept, Leading, Reply, Request, ServiceMessage
+from concoord_ray.protocol.client_messages import Leading, LeaseRenewed, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import Entry, Outcome
 from concoord_ray.protocol.net.frames import Payload
 from concoord_ray.roles.messaging.peer_sender import PeerSender
@@ -110,8 +110,8 @@ def test_the_renewal_of_a_lease_overtakes_waiting_replies() -> None:
     one = replies(peers, told)
     peers.crowded.add(SLOW)
     one.send([(SLOW, answer(1))])
-    one.send([(SLOW, Kept(5, 77))])
-    assert peers.sent == [(SLOW, Kept(5, 77))]
+    one.send([(SLOW, LeaseRenewed(5, 77))])
+    assert peers.sent == [(SLOW, LeaseRenewed(5, 77))]
     assert peers.urgent == [True]
 
 
