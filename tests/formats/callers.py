@@ -68,6 +68,7 @@ _ACTORS = (
 #: records that are never pickled, and, with a colon, the fields of records that are encoded as arrays.
 _RENAMED: dict[str, str] = {
     "Kept": "LeaseRenewed",
+    "Stretch": "Span",
 }
 
 

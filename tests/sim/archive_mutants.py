@@ -21,7 +21,7 @@ from concoord_ray.storage.archive import manifest as manifests
 from concoord_ray.storage.archive import upload_policy
 from concoord_ray.storage.archive.chain import Chain, ChainEnd, key_of
 from concoord_ray.storage.archive.manifest import Manifest
-from concoord_ray.storage.archive.timeline import ClockReading, Stretch, continued
+from concoord_ray.storage.archive.timeline import ClockReading, Span, continued
 from concoord_ray.storage.archive.upload_policy import ChainWriter, NextSnapshot
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
@@ -148,7 +148,7 @@ def _expires_by_wall_time() -> float:
 
 
 @mutant(manifests, "continued", Kind.CLOCKS, "RestoresAreOfTheirMoment", seeds=20)
-def _sees_no_jump(before: Sequence[Stretch], manifest: int, readings: Sequence[ClockReading], **_: Any) -> Any:
+def _sees_no_jump(before: Sequence[Span], manifest: int, readings: Sequence[ClockReading], **_: Any) -> Any:
     """The archive keeps the highest wall time."""
     stretches = continued(before, manifest, readings)
     return tuple(replace(first, end_ns=max(each.end_ns for each in stretches)) for first in stretches[:1])

@@ -20,7 +20,7 @@ from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.log_segments import Segment, decode_segments
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, is_older
-from concoord_ray.storage.archive.timeline import ClockReading, Stretch, continued
+from concoord_ray.storage.archive.timeline import ClockReading, Span, continued
 
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16
@@ -164,7 +164,7 @@ class Manifest(msgspec.Struct, frozen=True):
     #: The total time that owners have spent on the chain, by their monotonic clocks.
     age_s: float = 0.0
     #: The spans of continuous wall time (``timeline``): the previous manifest's last, and those that begin here.
-    stretches: tuple[Stretch, ...] = ()
+    stretches: tuple[Span, ...] = ()
     #: The id of the run that wrote manifest 1. It distinguishes this chain from a chain started after its deletion.
     founder: str = ""
     #: In a release: the cluster that is to claim next. Other clusters leave the archive to it for a time.

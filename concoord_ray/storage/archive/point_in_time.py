@@ -1,7 +1,7 @@
 """Point-in-time recovery: find the state that an archive has for a wall time. ``timeline`` has the pure logic.
 
 An archive is a chain of numbered **manifests**, each with a part of the log. Clocks get set, so the log is divided into
-**spans** (``Stretch``) without a clock jump or a stop. A time is refused unless the log has exactly one state for it
+**spans** without a clock jump or a stop. A time is refused unless the log has exactly one state for it
 (Rule A9). A **cut** identifies a state by a manifest, further log segments, and the slot at which to stop replaying
 them. A ``_Search`` looks for one wall time, in the manifests from ``_first`` to ``_last``.
 """
@@ -18,7 +18,7 @@ from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.storage.archive.chain import Chain, time_text
 from concoord_ray.storage.archive.manifest import NO_STATE, Manifest, ManifestKind
-from concoord_ray.storage.archive.timeline import Stretch, Timeline, readings_in
+from concoord_ray.storage.archive.timeline import Span, Timeline, readings_in
 
 _OnProgress = Callable[[str, int, int], None]
 
@@ -67,9 +67,9 @@ class _Search:
             raise self._ambiguous_error("has shown that time more than once")
         return cut
 
-    def _collect_spans(self) -> list[Stretch]:
+    def _collect_spans(self) -> list[Span]:
         """Return all spans, oldest first. Walk back from the last manifest to each span's start: one read per span."""
-        spans: list[Stretch] = []
+        spans: list[Span] = []
         number = self._last
         while number >= self._first:
             manifest = self._find(number)
@@ -110,7 +110,7 @@ class _Search:
         # are logged a moment after those slots (Rule R25).
         return _Cut(manifest, segments + self._log_after(following), min(ends))
 
-    def _manifests_around(self, span: Stretch, next_span: Stretch | None) -> tuple[Manifest, Manifest | None]:
+    def _manifests_around(self, span: Span, next_span: Span | None) -> tuple[Manifest, Manifest | None]:
         """Find by bisection the span's last manifest that ends by the wall time. Return it and the next, if any.
 
         If the span has no such manifest, return the manifest before the span and the one after that. The state at the

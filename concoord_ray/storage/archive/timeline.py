@@ -1,6 +1,6 @@
 """Map wall times to the parts of an archive's log, for point-in-time recovery. Nothing here does I/O.
 
-Wall time does not order the log, because clocks get set. So the log is divided into **spans** (``Stretch``). Within a
+Wall time does not order the log, because clocks get set. So the log is divided into **spans**. Within a
 span the wall clock has kept step with **ensemble time**, the replicated monotonic clock. A jump of the wall clock
 (``protocol.clocks``) starts the next span, and so does a **stop**: a period in which the ensemble did not run. A clock
 that is a day ahead for 2 s gives three spans::
@@ -30,7 +30,7 @@ _MISTAKE_NS = 3600 * 10**9
 _MILLISECOND_NS = 10**6
 
 
-class Stretch(msgspec.Struct):
+class Span(msgspec.Struct):
     """A span of the log in which the wall clock has not jumped, and the ensemble has not stopped."""
 
     #: The manifest in which the span begins, and its first slot.
@@ -44,7 +44,7 @@ class Stretch(msgspec.Struct):
     #: The jump with which the span begins. It is 0 after a stop, because no monotonic clock has measured the stop.
     jump_ns: int = 0
 
-    def is_same(self, other: Stretch) -> bool:
+    def is_same(self, other: Span) -> bool:
         """Return whether both are the same span, which a later manifest may have extended."""
         start = self.first_manifest, self.first_slot, self.begin_ns
         return start == (other.first_manifest, other.first_slot, other.begin_ns)
@@ -65,8 +65,8 @@ def readings_in(segment: Segment) -> list[ClockReading]:
 
 
 def continued(
-    before: Sequence[Stretch], manifest: int, readings: Iterable[ClockReading], *, may_have_stopped: bool = False
-) -> tuple[Stretch, ...]:
+    before: Sequence[Span], manifest: int, readings: Iterable[ClockReading], *, may_have_stopped: bool = False
+) -> tuple[Span, ...]:
     """Return the last span of ``before``, extended by these clock readings, and the new spans that they start.
 
     Each manifest (archive object) stores this result, so that a recovery finds the spans without reading the log.
@@ -76,7 +76,7 @@ def continued(
     spans = [copy(span) for span in before[-1:]]
     for slot, wall_ns, time_ns in readings:
         offset_ns = None if time_ns is None else wall_ns - time_ns  # Constant while the wall clock keeps step.
-        new = Stretch(first_manifest=manifest, first_slot=slot, begin_ns=wall_ns, end_ns=wall_ns, offset_ns=offset_ns)
+        new = Span(first_manifest=manifest, first_slot=slot, begin_ns=wall_ns, end_ns=wall_ns, offset_ns=offset_ns)
         if not spans or offset_ns is None:  # Without ensemble time, the reading cannot be linked to the last span.
             spans.append(new)
             continue
@@ -112,7 +112,7 @@ def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, in
 class Timeline:
     """The spans of an archive, in the order of the log."""
 
-    def __init__(self, spans: Sequence[Stretch]) -> None:
+    def __init__(self, spans: Sequence[Span]) -> None:
         self.spans = spans
         #: The indexes of the spans whose clock is not known to have been wrong.
         self._trusted = set(range(len(spans))) - _mistakes(spans)
@@ -152,7 +152,7 @@ class Timeline:
         return len(self.spans_containing(wall_ns)) == 1
 
 
-def _mistakes(spans: Sequence[Stretch]) -> set[int]:
+def _mistakes(spans: Sequence[Span]) -> set[int]:
     """Return the indexes of the spans in which the clock was wrong: it jumped away, and soon jumped back.
 
     A wall time that only such spans contain must not be restored, since the state there is from another moment.
