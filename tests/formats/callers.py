@@ -69,6 +69,7 @@ _ACTORS = (
 _RENAMED: dict[str, str] = {
     "Kept": "LeaseRenewed",
     "Stretch": "Span",
+    "OwnDigests": "LocalDigests",
 }
 
 

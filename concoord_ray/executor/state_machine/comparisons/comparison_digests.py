@@ -124,7 +124,7 @@ class _Digester:
 
     def __init__(self, slot: int) -> None:
         self._sampler = Sampler(slot)
-        #: The values for ``SlotDigests.states`` and ``OwnDigests.names``.
+        #: The values for ``SlotDigests.states`` and ``LocalDigests.names``.
         self.states: dict[int, tuple[int, bytes]] = {}
         self.names: dict[int, tuple[str, ...]] = {}
         #: The total ``Sampler.work``. Full checksums do not count, since the replica rate-limits them separately.

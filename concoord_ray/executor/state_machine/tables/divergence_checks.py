@@ -21,7 +21,7 @@ from concoord_ray.executor.state_machine.tables.abandoned_checks import Abandone
 from concoord_ray.executor.state_machine.tables.comparison_keys import is_of_object
 from concoord_ray.executor.state_machine.tables.divergent_objects import DivergentObjects
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
-from concoord_ray.executor.state_machine.tables.reply_digests import OwnDigests
+from concoord_ray.executor.state_machine.tables.reply_digests import LocalDigests
 from concoord_ray.protocol.applied import Applied, ObjectDiverged, ReplyDiverged, SystemStateDiverged
 from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -35,7 +35,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
     differing: DivergentObjects
     given_up_checks: AbandonedChecks
     #: The local digests of the slots for which the leader has not yet logged its digests, in slot order.
-    unchecked: dict[int, OwnDigests]
+    unchecked: dict[int, LocalDigests]
     #: For each object that the log has not reported: its first divergent reply since its state last matched the
     #: leader's; and the first divergence of its state. These names are saved in snapshots.
     other_replies: dict[int, FaultRecord]
@@ -46,11 +46,11 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
     #: from the old class, and must not be reported again. This is not in snapshots, so a repair clears it.
     _upgraded: set[int] = set()
 
-    def digests_of(self, slot: int, applied: Applied) -> OwnDigests:
+    def digests_of(self, slot: int, applied: Applied) -> LocalDigests:
         """Return the local digests of the slot being executed. If they are new, also add them to ``applied``."""
         local = self.unchecked.get(slot)
         if local is None:
-            local = self.unchecked[slot] = OwnDigests(SlotDigests(slot, {}, {}), {})
+            local = self.unchecked[slot] = LocalDigests(SlotDigests(slot, {}, {}), {})
             applied.digests.append(local.digests)
         return local
 
@@ -72,7 +72,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         if local.digests.states:
             self._check_states(local, logged, applied)
 
-    def _record_divergent_replies(self, local: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
+    def _record_divergent_replies(self, local: LocalDigests, logged: SlotDigests, applied: Applied) -> None:
         """Record the objects whose replies differ from the leader's, and request a full checksum or repair of each."""
         for fault in local.divergent_replies(logged, self.objects):
             (object_id,) = fault.objects
@@ -85,7 +85,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             if object_id not in self.other_states:  # Unless its state is known to diverge, request the checksum.
                 applied.events.append(ReplyDiverged(object_id))
 
-    def _check_states(self, local: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
+    def _check_states(self, local: LocalDigests, logged: SlotDigests, applied: Applied) -> None:
         """Compare the state digests of objects, variables and counters with the leader's, and record any divergence."""
         for key, (local_budget, local_digest) in local.digests.states.items():
             if key not in logged.states:  # A digest that only one side has is ignored.
