@@ -123,7 +123,7 @@ _MODULES = {
 }
 
 __all__ = sorted(_MODULES)  # noqa: PLE0605
-# Saved classes may refer to these old names of ``acquires`` and ``releases``. A program that uses one gets an error.
+# Saved classes may refer to these old names of ``acquires`` and ``releases``.
 _MODULES |= {"takes": "runtime.methods", "gives_back": "runtime.methods"}
 
 
