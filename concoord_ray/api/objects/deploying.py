@@ -67,7 +67,7 @@ def _refuse_other_package(handle: Handle[Any], versions: ObjectVersions, command
     )
 
 
-# An ensemble of 1.0.0rc4 compares only the ids of classes.
+# An ensemble that lacks ``Upgrade.deployment`` compares only the ids of classes.
 
 
 def _refuse_if_unsure(handle: Handle[Any], command: Upgrade, cls: type) -> None:
