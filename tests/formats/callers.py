@@ -70,6 +70,7 @@ _RENAMED: dict[str, str] = {
     "Kept": "LeaseRenewed",
     "Stretch": "Span",
     "OwnDigests": "LocalDigests",
+    "KeptRelease": "DeferredRelease",
 }
 
 
