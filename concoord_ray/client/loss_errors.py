@@ -14,7 +14,7 @@ from datetime import datetime, timezone
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.pending_call import DONE, RELEASES, PendingCall
 from concoord_ray.errors import LOST_BY, ConcoordError, NoSuchObject, OutcomeUnknown, QuorumLost, SessionExpired
-from concoord_ray.protocol.commands import OWN, Call, HasGrants, KeptUntil
+from concoord_ray.protocol.commands import OWN, Call, HasGrants, RecoveredUntil
 from concoord_ray.protocol.lineage import is_recovery
 from concoord_ray.protocol.net.loop_logs import loop_safe_logger
 
@@ -149,7 +149,7 @@ class LossNotice:
 
         call.state = DONE  # The call itself is never sent.
         self.stage = _LossStage.REPORTING
-        query = PendingCall(KeptUntil(previous), readonly=True)
+        query = PendingCall(RecoveredUntil(previous), readonly=True)
         query.on_end = answered
         return query
 

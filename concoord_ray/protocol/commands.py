@@ -559,7 +559,7 @@ class Flush(_Command, frozen=True, array_like=True, tag=47):
     """
 
 
-class KeptUntil(_Command, frozen=True, array_like=True, tag=70):
+class RecoveredUntil(_Command, frozen=True, array_like=True, tag=70):
     """Read: return the recovery point, the wall time up to which recoveries preserved the state of ``ensemble``."""
 
     ensemble: str
@@ -872,7 +872,7 @@ Command = Union[
     ListVersions,
     ListObjects,
     Flush,
-    KeptUntil,
+    RecoveredUntil,
     ListMissingCode,
     HasGrants,
     EndTask,

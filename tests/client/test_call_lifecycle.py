@@ -33,10 +33,10 @@ from concoord_ray.protocol.commands import (
     Command,
     EndTask,
     HasGrants,
-    KeptUntil,
     Lookup,
     MethodFlag,
     Outcome,
+    RecoveredUntil,
     Refusal,
     encode_message,
     encode_plain,
@@ -499,7 +499,7 @@ def test_after_a_restart_only_a_process_that_held_something_gets_an_error(proces
     for answer in (True, 0) if has_grants else (False,):  # Nothing else goes out before the answers.
         ((_, question),) = [each for each in process.taken() if isinstance(each[1], Read | Request)]
         assert isinstance(question, Read)
-        assert decode_command(question.entry.command) in (HasGrants(SESSION), KeptUntil(old.last_used))
+        assert decode_command(question.entry.command) in (HasGrants(SESSION), RecoveredUntil(old.last_used))
         process.answer(question.entry.seq, answer, SESSION + 1)
     if has_grants:
         with pytest.raises(SessionExpired, match="started again, or got a new secret, while this process held"):

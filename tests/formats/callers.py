@@ -71,6 +71,7 @@ _RENAMED: dict[str, str] = {
     "Stretch": "Span",
     "OwnDigests": "LocalDigests",
     "KeptRelease": "DeferredRelease",
+    "KeptUntil": "RecoveredUntil",
 }
 
 

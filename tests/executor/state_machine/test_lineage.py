@@ -8,7 +8,14 @@ from concoord_ray.executor.state_machine.snapshots.snapshot import for_next_run,
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, HasGrants, KeptUntil, encode_message
+from concoord_ray.protocol.commands import (
+    NO_SLOT_AFTER,
+    Entry,
+    ExpireSession,
+    HasGrants,
+    RecoveredUntil,
+    encode_message,
+)
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.snapshots import header
@@ -61,7 +68,7 @@ def test_a_process_that_has_missed_several_losses_learns_of_the_first(log: Log) 
     log.pass_time(60)
     third = moved(bytes(log.machines[0].snapshot()), second_id, third_id, 6)
     for ensemble, kept_until_ns in ((FIRST, first_end_ns), (second_id, log.time_ns), ("a sibling", log.time_ns)):
-        reply = third.read(Entry(1, -1, (), encode_message(KeptUntil(ensemble))))
+        reply = third.read(Entry(1, -1, (), encode_message(RecoveredUntil(ensemble))))
         assert reply is not None
         assert result(reply) == kept_until_ns
 
