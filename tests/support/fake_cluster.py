@@ -168,6 +168,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(member_requests, "announce_view", lambda *_: None)
     monkeypatch.setattr(named_actors, "kill", fake.running.discard)
     monkeypatch.setattr(member_requests, "delete_temp_data", lambda _: None)
+    monkeypatch.setattr(member_requests, "delete_unused_data", lambda _: None)
     monkeypatch.setattr(member_requests, "save_storage", lambda _: None)
     monkeypatch.setattr(named_actors, "all_names", fake.all_names)
     monkeypatch.setattr(named_actors, "gateways_of", lambda _: [])

@@ -18,6 +18,7 @@ import functools
 import gc
 import logging
 import os
+import shutil
 import sys
 import threading
 import warnings
@@ -298,9 +299,14 @@ class RoleActor:
         await self.stop()
         await self.delete_temp_data(of_all=False)
 
-    async def delete_temp_data(self, *, of_all: bool) -> None:
-        """Delete this member's data in Ray's session folder, or with ``of_all`` the data of all the run's members."""
-        if self._process.temp_dir:
+    async def delete_temp_data(self, *, of_all: bool, is_unused: bool = False) -> None:
+        """Delete this member's data in Ray's session folder, or with ``of_all`` the data of all the run's members.
+
+        ``is_unused`` says that the run has never served. Its directory in ``storage`` is then deleted.
+        """
+        if is_unused and self._boot.config.storage:  # Members that share a disk delete the same files at once.
+            await asyncio.to_thread(shutil.rmtree, self._boot.data_directory().parent, ignore_errors=True)
+        elif self._process.temp_dir:
             # Imported lazily, to keep a caller's first call fast.
             from concoord_ray.storage.disk.temp_storage import delete  # noqa: PLC0415
 

@@ -167,12 +167,20 @@ def delete_temp_data(plan: Plan) -> None:
 
     This waits only briefly for members that do not answer.
     """
-    if plan.config.storage:
-        return
+    if not plan.config.storage:
+        _delete_data(plan)
+
+
+def delete_unused_data(plan: Plan) -> None:
+    """Tell the acceptors and replicas of a run that has never served to stop, and to delete their directories."""
+    _delete_data(plan, is_unused=True)
+
+
+def _delete_data(plan: Plan, **options: bool) -> None:
     actors = find_members(plan, sorted(_members_with_data(plan))).values()
     # Stop all members first: a running member would treat the loss of its files as a disk fault.
     wait_for_all([actor.stop.remote() for actor in actors], DESCRIBE_TIMEOUT_S)
-    wait_for_all([actor.delete_temp_data.remote(of_all=True) for actor in actors], DESCRIBE_TIMEOUT_S)
+    wait_for_all([actor.delete_temp_data.remote(of_all=True, **options) for actor in actors], DESCRIBE_TIMEOUT_S)
 
 
 def _members_with_data(plan: Plan) -> list[tuple[Role, int]]:

@@ -220,7 +220,9 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     gateways = _announce_shutdown(plan, None if following is None else following.plan)
     if plan.config.archive and following is None:
         archive_requests.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
-    if plan.config.storage and following is None:
+    if _has_replaced_nothing(plan):  # An earlier release would refuse to start from its data beside this run's files.
+        member_requests.delete_unused_data(plan)
+    elif plan.config.storage and following is None:
         member_requests.save_storage(plan)
     member_requests.delete_temp_data(plan)
     gateway_names = {plan.actor_name(*gateway) for gateway in named_actors.gateways_of(plan)}
@@ -236,6 +238,11 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     gcs_entries.set_saved_in(plan.name, plan.saved_in)
     gcs.erase(plan, following)
     sweep(plan.name)
+
+
+def _has_replaced_nothing(plan: Plan) -> bool:
+    """Return whether an ending run was to replace other data on the disks, but has never had a view, and so no call."""
+    return bool(plan.config.storage and plan.replaced) and (run := gcs.find_run(plan)) is not None and run.view is None
 
 
 def remove_replaced(old: Plan, new: Plan) -> None:

@@ -199,6 +199,27 @@ def test_a_log_that_replays_differently_is_left_to_the_last_release(
 
 
 @pytest.mark.weekly
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_the_last_release_starts_from_its_disks_after_a_refused_update(
+    tmp_path: Path, last_release: str, has_archive: bool
+) -> None:
+    settings = {"storage": str(tmp_path / "storage")}
+    if has_archive:
+        settings["archive"] = (tmp_path / "archive").as_uri()
+    (rate := tmp_path / "rate").write_text("1")
+    with contextlib.closing(Side(release=last_release, **SIZE)) as old:
+        old(sides.meter_and_crash, settings, rate)
+        old.process.kill()
+    rate.write_text("2")
+    with contextlib.closing(Side(**SIZE)) as new, pytest.raises(AssertionError, match="differently"):
+        new(partial(concoord.init, **settings))
+    rate.write_text("1")
+    with contextlib.closing(Side(release=last_release, **SIZE)) as old:
+        old(partial(concoord.init, **settings))
+        assert old(sides.read_meter) == 3
+
+
+@pytest.mark.weekly
 @pytest.mark.parametrize("way", ["storage", "archive", "backup"])
 @pytest.mark.parametrize("release", [LAST_RELEASE, OLDEST_RELEASE])
 def test_unfinished_work_goes_on_in_a_later_cluster(tmp_path: Path, release: str, way: str) -> None:
