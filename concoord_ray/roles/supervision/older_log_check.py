@@ -16,7 +16,7 @@ from concoord_ray.protocol.version_compatibility import RELEASE
 
 
 class OlderLogCheck:
-    """Watches one replay. ``on_fault`` and ``on_end`` raise OtherVersion if it cannot be trusted."""
+    """Watches one replay. ``on_fault``, ``on_end`` and ``compare`` raise OtherVersion if it cannot be trusted."""
 
     def __init__(self, saved: SavedState) -> None:
         self._saved = saved
@@ -25,13 +25,23 @@ class OlderLogCheck:
         self._logged = {digests.slot: digests for batch in batches for digests in batch.digests}
         #: The log shows that the leader has executed every slot below this one.
         self._executed_below = max(batch.applied_below for batch in batches)
-        #: By object id, the first slot in which its replies differ from the leader's.
-        self._other_replies: dict[int, int] = {}
-        #: The objects that the executor has reported for that, and those among them whose state was right afterwards.
+        #: The digests of the replies that differ from the leader's, by object id and slot.
+        self._other_replies: dict[int, dict[int, int]] = {}
+        #: The objects that the executor has reported for that.
         self._suspects: set[int] = set()
-        self._cleared: set[int] = set()
+        #: By the id of an object with such replies: whether its last state digest after them was the leader's.
+        self._has_same_state: dict[int, bool] = {}
         #: The objects that were nondeterministic under the earlier release too.
         self._divergent = {report.objects[0] for batch in batches for report in batch.differences}
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether an object has answered differently, and no state digest has shown that to be harmless."""
+        return bool(self._doubtful_objects())
+
+    def _doubtful_objects(self) -> list[int]:
+        suspects = (self._suspects & self._other_replies.keys()) - self._divergent
+        return sorted(object_id for object_id in suspects if not self._has_same_state.get(object_id))
 
     def on_executed(self, applied: Applied) -> None:
         """Compare the digests of replayed slots with the leader's.
@@ -45,12 +55,9 @@ class OlderLogCheck:
                 continue
             for object_id, digest in local.by_object.items():
                 if logged.by_object.get(object_id, digest) != digest:
-                    self._other_replies.setdefault(object_id, local.slot)
+                    self._other_replies.setdefault(object_id, {})[local.slot] = digest
             for object_id in local.states.keys() & logged.states.keys() & self._other_replies.keys():
-                if local.states[object_id] == logged.states[object_id]:
-                    self._cleared.add(object_id)
-                else:
-                    self._cleared.discard(object_id)
+                self._has_same_state[object_id] = local.states[object_id] == logged.states[object_id]
 
     def on_fault(self, fault: FaultRecord) -> None:
         """Check a fault for which the log has no fault record."""
@@ -63,9 +70,22 @@ class OlderLogCheck:
 
     def on_end(self) -> None:
         """Check the replies, once the last slot is executed."""
-        for object_id, slot in self._other_replies.items():
-            if object_id in self._suspects and object_id not in self._cleared and object_id not in self._divergent:
-                raise self._error(f"object {object_id} answers a call in slot {slot} differently")
+        for object_id in self._doubtful_objects():
+            if object_id in self._has_same_state:
+                raise self._reply_error(object_id, min(self._other_replies[object_id]))
+
+    def compare(self, second: OlderLogCheck) -> None:
+        """Decide on the replies that no state digest follows, as just before a crash, by a second replay.
+
+        A reply that differs between the two replays too depends on the process, and says nothing about the update.
+        """
+        for object_id in self._doubtful_objects():
+            if repeated := self._other_replies[object_id].items() & second._other_replies.get(object_id, {}).items():
+                slot, _ = min(repeated)
+                raise self._reply_error(object_id, slot)
+
+    def _reply_error(self, object_id: int, slot: int) -> OtherVersion:
+        return self._error(f"object {object_id} answers a call in slot {slot} differently")
 
     def _error(self, finding: str) -> OtherVersion:
         return self._saved.older_log_error(

@@ -45,7 +45,20 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
     earlier release's, and does not replay as it was executed.
     """
     saved.check_python()
-    run = _Replay(replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config), saved)
+    boot = replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config)
+    if saved.rules_version >= RULES_VERSION:
+        return await _replay(boot, saved, None, replayed)
+    check = OlderLogCheck(saved)
+    snapshot = await _replay(boot, saved, check, replayed)
+    if check.is_in_doubt:
+        second = OlderLogCheck(saved)
+        await _replay(boot, saved, second, lambda _: None)
+        check.compare(second)
+    return snapshot
+
+
+async def _replay(boot: Boot, saved: SavedState, check: OlderLogCheck | None, replayed: Callable[[int], None]) -> bytes:
+    run = _Replay(boot, saved, check)
     try:
         run.begin()
         while not run.result.done():
@@ -60,15 +73,14 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
 class _Replay:
     """Drives one ``Supervisor`` through saved state. It passes on slots as a replica does, and adds fault records."""
 
-    def __init__(self, boot: Boot, saved: SavedState) -> None:
+    def __init__(self, boot: Boot, saved: SavedState, older_log_check: OlderLogCheck | None) -> None:
         self.result: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
         self.fail_stop = FailStop(self._fail)
         self._anti_entropy = AntiEntropy(boot.config)
         self.supervisor = Supervisor(boot, self._anti_entropy, self._executed, self.fail_stop)
         self.applied_slot = -1
-        self._older_log_check = None
-        if saved.rules_version < RULES_VERSION:
-            self._older_log_check = OlderLogCheck(saved)
+        self._older_log_check = older_log_check
+        if older_log_check is not None:
             saved = replace(saved, values=tuple(map(without_state_digests, saved.values)))
         self._saved = saved
         #: The slot after the end of the log, counting the slots that this replay has added for its fault records.

@@ -32,6 +32,9 @@ class Meter:
         self.total += 1
         return Path(file).read_text()
 
+    def add_and_show(self, file: str) -> str:
+        return f"{self.add(file)} in process {os.getpid()}"
+
     def crash_if(self, file: str) -> None:
         if Path(file).read_text() == "crash":
             os._exit(1)
@@ -53,7 +56,7 @@ class Story:
         for _ in range(n_later):
             self.log.decide()
 
-    def replay(self, *, has_other_digests: bool = False) -> Client:
+    def replay(self, *, has_other_digests: bool = False, has_state_digests: bool = True) -> Client:
         values = []
         for slot, batch in enumerate(map(decode_batch, self.log.values)):
             digests = batch.digests
@@ -62,6 +65,8 @@ class Story:
                     replace(each, states={key: (budget, b"other") for key, (budget, _) in each.states.items()})
                     for each in digests
                 )
+            if not has_state_digests:  # As if the run had crashed before its next comparison.
+                digests = tuple(replace(each, states={}) for each in digests)
             fields = {"applied_below": slot, "checked_slots": slot, "rules_version": OLDEST_RULES_VERSION}
             values.append(encode_message(replace(batch, digests=digests, **fields)))
         return after_replay(self.client, SavedState("here", values=tuple(values)))
@@ -86,9 +91,24 @@ def test_a_reply_that_differs_although_the_state_is_the_same_is_harmless(tmp_pat
     check_is_unharmed(later.log.machines[0])
 
 
+def test_a_reply_that_differs_in_every_process_is_harmless_without_a_state_digest(tmp_path: Path) -> None:
+    story = Story(tmp_path, "add_and_show")
+    later = story.replay(has_state_digests=False)
+    assert later.call(story.meter, "get") == 1
+    check_is_unharmed(later.log.machines[0])
+
+
+def test_a_reply_that_has_changed_fails_the_replay_without_a_state_digest(tmp_path: Path) -> None:
+    story = Story(tmp_path, "add")
+    story.file.write_text("2")
+    with pytest.raises(OtherVersion, match="object 1 answers a call in slot 2 differently"):
+        story.replay(has_state_digests=False)
+
+
 @pytest.mark.parametrize(
     ("method", "rule", "finding"),
     [
+        ("add_and_show", "2", "object 1 answers a call in slot 2 differently"),
         ("add", "2", "object 1 answers a call in slot 2 differently"),
         ("add", "no number", "add of object 1.*raises when it is replayed: ValueError"),
         ("crash_if", "crash", "Meter.crash_if"),
