@@ -82,6 +82,7 @@ from concoord_ray.protocol.callers import job_id_of
 from concoord_ray.protocol.commands import OWN, Command, ObjectInfo
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.roles.messaging.member_directory import Boot, Directory, MemberReport, gateway_index
 from concoord_ray.runtime.context import executing
 
@@ -175,6 +176,12 @@ class EnsembleConnection:
     def is_usable(self) -> bool:
         """Return whether this connection can still carry calls."""
         return not self.client.is_closed and self._is_connected()
+
+    @property
+    def may_lose_calls(self) -> bool:
+        """Whether the ensemble has an archive, and its leader is not known to archive each call before it replies."""
+        leading = self.client.tracker.requests.leading
+        return bool(self.plan.config.archive) and not (leading is not None and leading.archives_synchronously)
 
     def is_for(self, ensemble: str | None) -> bool:
         """Return whether this connection is known to serve the handles of an ensemble id. None matches any id."""
@@ -296,13 +303,17 @@ class _ConnectionInfo(NamedTuple):
     directory: Directory
     #: Only in a forked child, which cannot ask Ray for it: the id of this node.
     inherited_node_id: str = ""
+    #: Whether the ensemble's archive may lack calls that it has acknowledged.
+    may_lose_calls: bool = False
 
 
 #: By name, the connections of this process.
 _connections: dict[str, EnsembleConnection] = {}
 #: The connections that ``refuse_calls`` has taken from there, and the ``connection_id`` on which it was called.
 _withheld: dict[str, EnsembleConnection] = {}
-_refusing_id = b""
+_refusing_id: bytes | None = None
+#: By name, ``may_lose_calls`` of the connections that were open then.
+_is_refused: dict[str, bool] = {}
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
 _stopped_here: dict[str, str] = {}
 #: The names of the ensembles to which this process has had a handle. It attaches to them before a fork.
@@ -426,11 +437,9 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     ``ensemble`` and ``clients_id`` are the ids that the caller expects, or None for any. A replacement learns which
     ensemble and session the old client used, so that its first call can report their loss. Requires ``_lock``.
     """
-    if connection_id == _refusing_id:
-        raise ConfigurationError(
-            f"This driver is exiting, or in ray.shutdown(), so it sends no more calls to {name!r}. End the threads "
-            f"that use objects first."
-        )
+    is_leaving = connection_id == _refusing_id
+    if is_leaving and _is_refused.get(name):
+        raise _leaving_error(name)
     known = _connections.get(name) or _withheld.pop(name, None)
     is_usable = known is not None and known.is_usable()
     if known is not None and is_usable and _serves(known, ensemble, clients_id):
@@ -438,6 +447,8 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     info = _inherited.get(name) or _look_up(name)  # A forked child uses what its parent knew.
     if info is None:
         return None
+    if is_leaving and _is_refused.get(name, info.may_lose_calls):
+        raise _leaving_error(name)
     plan = info.plan
     if known is not None and is_usable and plan.shares_clients(known.plan):  # Our session is valid in that run.
         known.plan = plan
@@ -460,6 +471,13 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_
     return connection
 
 
+def _leaving_error(name: str) -> ConfigurationError:
+    return ConfigurationError(
+        f"This driver is exiting, or in ray.shutdown(), so it sends no more calls to {name!r}, whose archive might not "
+        f"get them. End the threads that use objects first, and register atexit hooks after importing concoord_ray."
+    )
+
+
 def _publish_saved_in() -> None:
     """After ``ray.init``, record in the GCS where known ensembles are saved, so that no task starts them empty."""
     for name, saved_in in last_saved_in.copy().items():
@@ -470,9 +488,12 @@ def _publish_saved_in() -> None:
 def _look_up(name: str) -> _ConnectionInfo | None:
     """Ask the GCS for the ensemble that has a name. Return None if there is none, or if it is being stopped."""
     record = gcs.find_record(name)
-    if record.run is None or record.is_ending:
+    if (run := record.run) is None or record.is_ending:
         return None
-    return _ConnectionInfo(record.run.plan, record.run.directory)
+    config = run.plan.config
+    # The settings of a guest, or of an earlier release, do not say how the leader archives.
+    is_safe = not config.archive or (config.archives_synchronously and run.release == RELEASE and run.is_owner)
+    return _ConnectionInfo(run.plan, run.directory, may_lose_calls=not is_safe)
 
 
 def _serves(connection: EnsembleConnection, ensemble: str | None, clients_id: str | None) -> bool:
@@ -607,15 +628,18 @@ def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnecti
 
 
 def refuse_calls() -> None:
-    """Make all further calls to ensembles with an archive fail, until the next ``ray.init``, and open no connection.
+    """Make all further calls to ensembles with asynchronous uploads fail, until the next ``ray.init``.
 
     A driver calls this before its last flush, since its daemon threads run on. The connections stay open for that
     flush. This takes no lock, which a thread may hold while it waits for a dead GCS.
     """
     global _refusing_id  # noqa: PLW0603
+    usable = {name: connection for name, connection in _connections.copy().items() if connection.is_usable()}
+    _is_refused.clear()
+    _is_refused.update((name, connection.may_lose_calls) for name, connection in usable.items())
     _refusing_id = ray_connection_id()
-    for name, connection in _connections.copy().items():
-        if connection.plan.config.archive:
+    for name, connection in usable.items():
+        if _is_refused[name]:
             _withheld[name] = connection
             _connections.pop(name, None)
 

@@ -3,7 +3,7 @@
 An ensemble may save its state on the nodes' disks (``storage=``), or in an **archive** in object storage, perhaps
 asynchronously. A driver whose one-node Ray ends with it stops such ensembles, as ``shutdown`` does. That gives up
 ownership of the archives, and leaves a final snapshot. Any other driver waits until the archives have its calls, and
-leaves the ensembles running. Calls that its daemon threads make from then on are refused.
+leaves the ensembles running. Later calls, as of its daemon threads, are refused if the archive could miss them.
 
 ``on_ray.exit_hook`` runs ``leave`` in ``ray.shutdown``, and at exit after the program's hooks, which may make calls.
 Those hooks may also stop the cluster, so ``save_archives`` runs before them. At exit Python may refuse new threads, so
@@ -148,10 +148,8 @@ def _flush_archives(gcs_address: str, level: int) -> bool:
     archived = _archived_connections()
     n_flushed = 0
     for connection in archived:
-        leading = connection.client.tracker.requests.leading
-        is_safe = leading is not None and leading.archives_synchronously  # Then a failed flush loses nothing.
         failure = f"ends before the archive of {connection.plan.name!r} has its calls"
-        with _logged(failure, logging.DEBUG if is_safe else level), time_to_save():
+        with _logged(failure, level if connection.may_lose_calls else logging.DEBUG), time_to_save():
             if not _is_released(connection.plan):  # An owner that stopped gracefully has archived every call.
                 _flush(connection, gcs_address)
             n_flushed += 1  # Skipped after a failure, which ``_logged`` suppresses.

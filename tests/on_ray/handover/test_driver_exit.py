@@ -361,6 +361,50 @@ def test_no_call_of_a_daemon_thread_is_acknowledged_after_the_last_flush(drivers
     assert "this driver" not in driver.stderr()
 
 
+#: Its hook is older than the package's, and so runs after the last flush.
+WITH_AN_EARLY_HOOK = """
+import atexit
+import ray
+
+@atexit.register
+def count():
+    for name in ("plain", "synchronous", "asynchronous"):
+        try:
+            print(concoord.get("counter", ensemble=name).increment())
+        except concoord.ConfigurationError:
+            print("refused")
+
+import concoord_ray as concoord
+
+ray.init(address, log_to_driver=False)
+concoord.get("counter", ensemble=used).increment()
+"""
+SETTING_UP = """
+import time
+import ray
+import concoord_ray as concoord
+
+print(ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)["gcs_address"], flush=True)
+for name in ("plain", "synchronous", "asynchronous"):
+    archive = "" if name == "plain" else url
+    concoord.init(name, archive=archive, archive_may_lose_calls=name == "asynchronous", replicas=1, acceptors=1)
+    concoord.Counter.options(name="counter", ensemble=name).remote()
+print("ready", flush=True)
+time.sleep(600)
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+def test_only_calls_that_could_be_lost_are_refused_after_the_last_flush(drivers: Drivers, tmp_path: Path) -> None:
+    cluster = drivers.start(SETTING_UP, connect=False, url=tmp_path.as_uri())
+    address, _ = cluster.line(), cluster.line()
+    first = drivers.start(WITH_AN_EARLY_HOOK, connect=False, address=address, used="synchronous")
+    assert first.finish() == ["1", "2", "refused"]
+    second = drivers.start(WITH_AN_EARLY_HOOK, connect=False, address=address, used="asynchronous")
+    assert second.finish() == ["2", "3", "refused"]
+
+
 def test_the_interpreter_exits_by_its_threads_then_the_first_save_then_the_newest_hook(drivers: Drivers) -> None:
     source = """
         import atexit, threading
@@ -473,7 +517,6 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     parts = Mock(**{"_is_released.return_value": False, "is_worker.return_value": False})
     for listing in (parts.connections, parts.gcs.find_plans, parts.ray_nodes.alive_nodes):
         listing.return_value = [Mock()]
-    parts.connections.return_value[0].client.tracker.requests.leading = None
     getattr(parts, step).side_effect = RuntimeError("a fault")
     of_ray = "ray_nodes", "has_started_gcs", "is_worker", "ray", "gcs", "connection_id"
     for name in (*STEPS, *of_ray, "archive_requests", "connections", "refuse_calls"):
