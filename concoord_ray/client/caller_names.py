@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
-from concoord_ray.client.thread_jobs import future_of_job, is_anyio_worker, task_awaiting
+from concoord_ray.client.thread_jobs import act_for_task, future_of_job, is_anyio_worker
 from concoord_ray.protocol.callers import IN_TASK
 
 
@@ -23,7 +24,7 @@ class _ThreadNames(threading.local):
 _thread = _ThreadNames()
 
 _serials = itertools.count(1)
-#: The number of each asyncio task that has made a call, itself or through a worker thread.
+#: The number of each asyncio task that has made a call, and of each job of anyio's threads, by its future.
 _tasks: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 #: By loop, the running task if it is written in Python, as under nest_asyncio. From Python 3.14 on,
 #: ``asyncio.current_task`` does not find such a task.
@@ -90,8 +91,10 @@ def _number_of(task: object) -> int:
 
 def _name_thread() -> str:
     """Return the name of a thread that has no permanent name yet. A worker of anyio takes that of its current task."""
-    if is_anyio_worker() and (future := future_of_job()) is not None:
-        return str(_number_of(task_awaiting(future) or future))
+    if is_anyio_worker() and (future := future_of_job(sys._getframe())) is not None:
+        if future not in _tasks:  # The name must not change while the job runs, even if its task is cancelled.
+            _tasks[future] = _number_of(act_for_task(future) or future)
+        return str(_tasks[future])
     _thread.name = str(next(_serials))
     return _thread.name
 
