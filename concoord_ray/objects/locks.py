@@ -615,9 +615,10 @@ class Lock(BuiltinPrimitive, Enterable[int]):
             raise too_late("release", grants[0].why)
         if self._expiries is not None and not grants:
             caller = current().owner
+            is_holder = self._holder is not None and self._holder.scope == caller.scope  # Perhaps by another thread.
             if token is not None:
                 self._expiries.forget(token)  # This was the release that a detached grant was overdue for.
-            elif caller != self._holder and not block_of(caller).is_named and self._expiries.consume_overdue(1):
+            elif not is_holder and not block_of(caller).is_named and self._expiries.consume_overdue(1):
                 raise not_held("release unlocked lock") if self._holder is None else maybe_late()
         if token is not None and not grants:
             raise too_late("release", f"token {token} is stale, because {_RELEASED}")

@@ -410,7 +410,7 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
 
     def _refuse_overdue(self, call: CallContext, n: int, expiries: Expiries) -> None:
         """Raise GrantLost if a release that selects no grant may be late, after releasing any further permits."""
-        is_holder = self._holdings.has_any((call.owner.scope, call.owner.name))  # In an earlier job of its thread.
+        is_holder = self._holdings.has_any((call.owner.scope,))  # Through another thread, task or job of its process.
         n_late = 0 if is_holder else expiries.consume_overdue(n)
         if n_late and self._holdings.total:  # Without a holder, the release harms nobody, and settles its permits.
             self._holdings.settle(n_late)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import Lock, Semaphore
@@ -50,6 +51,14 @@ def test_the_next_holder_releases_its_own_grant(story):
     story.expire(detach=True)
     story.other.call(story.target, "acquire")
     assert (story.is_refused(story.other), story.is_held()) == (False, False)
+
+
+def test_the_next_holders_process_releases_from_another_thread(story):
+    story.expire()
+    story.other.call(story.target, "acquire", ttl=60)
+    reply = story.other.ask(replace(calling(story.target, "release"), owner="another thread"))
+    assert (result(reply), story.is_held()) == (None, False)
+    assert story.is_refused(story.producer)
 
 
 def test_one_crashed_worker_costs_one_refusal(story):
