@@ -211,22 +211,34 @@ class RefLimit:
         self._config = config
         self._refs = refs
         self._is_handing_over = is_handing_over
-        #: Whether the last call was refused. Further calls are then refused at once, until a ref has resolved.
-        self._is_stuck = False
+        #: The number of refs when a wait last timed out. Further calls are refused at once, until there are fewer.
+        self._stuck_at = math.inf
 
     def wait(self, call: PendingCall, may_block: Callable[[], bool]) -> None:
         """Block until a call that may wait for long can get a ref. Raises Overloaded if no ref resolves in time."""
         limit = self._config.max_waiting_refs_per_process
-        if len(self._refs) >= limit and not call.flags & RELEASES:
-            timeout = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over)
-            sleeper = Sleeper()
-            while len(self._refs) >= limit:
-                if self._is_stuck or not may_block() or timeout.is_over():
-                    self._is_stuck = True
-                    raise Overloaded(
-                        f"{limit:,} refs of this process wait for their calls, and each takes about 100 kB. This call "
-                        f"was not sent. Use .aio(), which needs no ref, or raise max_waiting_refs_per_process with "
-                        f"concoord.restart(ENSEMBLE, ...), and start this process again."
-                    )
-                sleeper.sleep(_POLL_S)
-        self._is_stuck = False
+        if len(self._refs) < limit:
+            self._stuck_at = math.inf
+        elif not call.flags & RELEASES and not self._wait_below(limit, call.deadline_s or math.inf, may_block):
+            raise Overloaded(
+                f"{limit:,} refs of this process wait for their calls, and each takes about 100 kB. This call "
+                f"was not sent. Use .aio(), which needs no ref, or raise max_waiting_refs_per_process with "
+                f"concoord.restart(ENSEMBLE, ...), and start this process again."
+            )
+
+    def _wait_below(self, limit: int, deadline_s: float, may_block: Callable[[], bool]) -> bool:
+        """Wait as long as the number of refs falls. Ordinary calls may have taken it far beyond the limit."""
+        fewest = math.inf
+        sleeper = Sleeper()
+        while (count := len(self._refs)) >= limit:
+            if count < fewest:
+                fewest = count
+                timeout = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over)
+            if count >= self._stuck_at or not may_block() or time.monotonic() > deadline_s:
+                return False
+            if timeout.is_over():
+                self._stuck_at = count
+                return False
+            sleeper.sleep(_POLL_S)
+        self._stuck_at = math.inf
+        return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -141,3 +142,25 @@ def test_a_call_is_refused_while_too_many_refs_wait() -> None:
     limit.wait(call_of(flags=RELEASES), lambda: True)
     refs.pop()
     limit.wait(call_of(), lambda: True)
+
+
+def test_a_call_waits_for_a_ref_as_long_as_refs_resolve() -> None:
+    class Draining:
+        ends_at_s = time.monotonic() + 0.6
+
+        def __len__(self):
+            return max(0, int((self.ends_at_s - time.monotonic()) * 1000))
+
+    refs = Draining()
+    RefLimit(Config(max_waiting_refs_per_process=2, quorum_timeout_s=0.1), refs, lambda: False).wait(
+        call_of(), lambda: True
+    )
+    assert len(refs) < 2
+
+
+def test_a_call_waits_for_a_ref_only_until_its_deadline() -> None:
+    limit = RefLimit(Config(max_waiting_refs_per_process=1, quorum_timeout_s=1), [1], lambda: False)
+    call = call_of()
+    call.deadline_s = time.monotonic()
+    with pytest.raises(Overloaded):
+        limit.wait(call, lambda: time.monotonic() < call.deadline_s + 0.5 or pytest.fail("it has waited on"))
