@@ -39,7 +39,7 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.calls import is_result
 from concoord_ray.client.fast_path import FastPath, in_background
-from concoord_ray.client.gathered_calls import find_gather
+from concoord_ray.client.gathered_calls import GatherQuota, find_gather
 from concoord_ray.client.in_flight_limit import AdmissionQueue, RefLimit, Window
 from concoord_ray.client.pacing import Mark, Pacer
 from concoord_ray.client.pending_call import ACQUIRES, NO_RESULT, PARKS, REGAINS_LOCK, RELEASES, PendingCall
@@ -172,6 +172,7 @@ class Client:
             for flag in (0, PARKS)
         }
         self.ref_limit = RefLimit(boot.config, self.tracker.gateway.calls, self.tracker.is_handing_over)
+        self.gather_quota = GatherQuota(boot.config)
         self.pacer = Pacer(self._enqueue_mark)
         self.tracker.show_output = self._show_output
         self._printer = Printer()
@@ -382,7 +383,8 @@ class Client:
             ended = call.awaitable()
             (begin or self.begin)(call)
             await (self._await_with_lock(call, ended) if call.flags & REGAINS_LOCK else ended)
-            if call.flags & ACQUIRES and is_result(call.outcome) and (gather := find_gather()) is not None:
+            gather = find_gather() if call.flags & ACQUIRES and is_result(call.outcome) else None
+            if gather is not None and self.gather_quota.reserve(gather, call):
                 call.is_gathered = True
                 gather.on_end(partial(self._on_gather_end, call))
             return call.result()

@@ -11,15 +11,27 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from concoord_ray.client.caller_names import current_task
+from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.config import Config
+from concoord_ray.protocol.net.loop_logs import loop_safe_logger
+
+logger = loop_safe_logger(__name__)
 
 #: The modules whose coroutines only pass a result on, as ``asyncio.wait_for`` does.
 _TRANSPARENT_MODULES = (f"{__name__.partition('.')[0]}.", "asyncio.tasks")
 _GATHER_CALLBACK = "gather.<locals>._done_callback"
+#: A process's unfinished gathers may hold this share of its quota in the reply cache.
+_SHARE_OF_QUOTA = 0.25
+_NOT_GIVEN_BACK = (
+    "A gather was cancelled or has failed after more than %d bytes of results had arrived, and what the further calls "
+    "had taken cannot go back. Gather fewer at a time, or raise max_unacknowledged_bytes."
+)
 
 
 class Gather:
@@ -28,6 +40,8 @@ class Gather:
     def __init__(self, future: Any) -> None:
         #: The types of the coroutines that the ``gather`` runs. A child that is no task has None.
         self.coroutine_types = {type(getattr(child, "get_coro", lambda: None)()) for child in future._children}
+        #: Whether ``GatherQuota`` has refused one of its results.
+        self.is_over_quota = False
         self._listeners: list[Callable[[bool], None]] = []
         # Run before the awaiting tasks wake up, to see whether a late cancellation will hide the results from them.
         callbacks = list(future._callbacks or ())
@@ -48,6 +62,37 @@ class Gather:
         is_returned = not future.cancelled() and future._exception is None and not is_too_late
         for listener in self._listeners:
             listener(is_returned)
+
+
+class GatherQuota:
+    """Bounds the replies that stay unacknowledged for a client's gathers.
+
+    The ensemble refuses a process's calls while its unacknowledged replies exceed their quota. A ``gather`` that held
+    that much would wait for calls that cannot run.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._max_bytes = int(config.max_unacknowledged_bytes * _SHARE_OF_QUOTA)
+        self._held_bytes = 0
+
+    def reserve(self, gather: Gather, call: PendingCall) -> bool:
+        """Count an answered call's reply until ``gather`` ends. Return False if it does not fit."""
+        size_bytes = len(getattr(call.outcome, "payload", b""))
+        if self._held_bytes + size_bytes <= self._max_bytes:
+            self._held_bytes += size_bytes
+            gather.on_end(partial(self._free, size_bytes))
+            return True
+        if not gather.is_over_quota:
+            gather.is_over_quota = True
+            gather.on_end(self._warn_if_discarded)
+        return False
+
+    def _free(self, size_bytes: int, _is_returned: bool) -> None:  # noqa: FBT001
+        self._held_bytes -= size_bytes
+
+    def _warn_if_discarded(self, is_returned: bool) -> None:  # noqa: FBT001
+        if not is_returned:
+            logger.warning(_NOT_GIVEN_BACK, self._max_bytes)
 
 
 _gathers: WeakKeyDictionary[asyncio.Future[Any], Gather] = WeakKeyDictionary()

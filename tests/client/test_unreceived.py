@@ -10,6 +10,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.testing import local
 from tests.integration.waiting import until
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
@@ -129,3 +130,21 @@ def test_an_unreadable_item_goes_back_until_it_is_discarded(call):
         assert jobs.qsize() == 2
     ray.wait([jobs.get_nowait.remote()])
     assert jobs.get() == "next"
+
+
+@both_ways
+def test_a_gather_may_take_more_than_the_reply_cache_holds(how):
+    with local(max_unacknowledged_bytes=100_000, quorum_timeout_s=2):
+        jobs = concoord.Queue.remote()
+
+        async def produce():
+            for _ in range(8):
+                await jobs.put.aio(bytes(20_000))
+                await asyncio.sleep(TICK_S / 2)
+
+        async def consume():
+            items = asyncio.gather(*(getattr(jobs.get, how)() for _ in range(8)))
+            await produce()
+            return await items
+
+        assert asyncio.run(consume()) == [bytes(20_000)] * 8

@@ -212,6 +212,8 @@ class AwaitedResult:
             if self._is_published.propose(answer=True):
                 gather.on_end(self._warn_if_discarded)
             return False
+        if not self._client.gather_quota.reserve(gather, call):
+            return False
         call.is_gathered = self._is_consumed.propose(answer=True)  # False if a Ray error has resolved the ref.
         if call.is_gathered:
             gather.on_end(on_gather_end)
