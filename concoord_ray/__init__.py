@@ -45,6 +45,7 @@ _MODULES = {
     "restart": "api.operations.restart_members",
     "restore": "api.saved_state.restoring",
     "resume": "api.operations.resuming",
+    "cancel_call": "api.operations.sessions",
     "kill_session": "api.operations.sessions",
     "lease": "api.operations.sessions",
     "AtomicLong": "api.shipped",

@@ -25,6 +25,7 @@ from concoord_ray.api.operations.inspection import inspect as inspect
 from concoord_ray.api.operations.inspection import ps as ps
 from concoord_ray.api.operations.restart_members import restart as restart
 from concoord_ray.api.operations.resuming import resume as resume
+from concoord_ray.api.operations.sessions import cancel_call as cancel_call
 from concoord_ray.api.operations.sessions import kill_session as kill_session
 from concoord_ray.api.operations.sessions import lease as lease
 from concoord_ray.api.saved_state.backups import backup as backup

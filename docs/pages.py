@@ -74,11 +74,12 @@ REFERENCE = {
     "status": (
         "Status and inspection",
         "These functions give a program what [the command line](../docs/running.md#check-health-and-status) shows.",
-        """status ps inspect kill_session EnsembleStatus MemberStatus protocol.executor_results.ExecutorLoad
+        """status ps inspect kill_session cancel_call EnsembleStatus MemberStatus protocol.executor_results.ExecutorLoad
         protocol.executor_results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse
         protocol.reports.ObjectReport
         protocol.reports.SessionUses protocol.reports.Inspection protocol.reports.Holder protocol.reports.Waiting
         protocol.reports.Deadlock protocol.reports.TimerFailure protocol.reports.OutgoingCall
+        protocol.monitoring.SuspendedCalls protocol.monitoring.SuspendedCall protocol.monitoring.RecentCall
         protocol.reports.OlderTasks protocol.reports.UpgradeReport""",
     ),
     "testing": (

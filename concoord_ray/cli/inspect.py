@@ -18,8 +18,8 @@ from rich.filesize import decimal
 from concoord_ray.api.ensembles import ensemble
 from concoord_ray.api.operations import inspection
 from concoord_ray.cli.options import OBJECT_HELP, add_command, add_number, add_output_options, meanings_of
-from concoord_ray.cli.output import columns, show
-from concoord_ray.cli.ps import deadlock_lines, object_lines, older_lines, outgoing_lines
+from concoord_ray.cli.output import columns, duration, show
+from concoord_ray.cli.ps import deadlock_lines, object_lines, older_lines, outgoing_lines, suspended_lines
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import MethodFlag
@@ -93,6 +93,9 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "n_outgoing": report.n_outgoing,  # Its unfinished calls to Ray tasks and actors.
         "outgoing": msgspec.to_builtins(report.outgoing),
         "older": msgspec.to_builtins(report.older),  # Calls that still run code from before an upgrade.
+        "suspended": msgspec.to_builtins(report.suspended),
+        "figures": report.figures,
+        "last_calls": msgspec.to_builtins(report.last_calls),
         **use,
     }
 
@@ -110,10 +113,12 @@ def report_as_text(report: ObjectReport) -> str:
         ("methods", ", ".join(methods)),
         ("size", _size_as_text(report)),
     ]
+    if report.figures:
+        rows.append(("figures", ", ".join(_figure_as_text(name, value) for name, value in report.figures.items())))
     repeats_state = report.state and report.text.startswith(f"{info.class_name}({report.state[0].name}=")
     if report.text and not repeats_state:  # ``text`` is the repr. Omit it if it only lists the attributes again.
         rows.append(("repr", _cut(report.text, _REPR_CHARACTERS)))
-    lines = columns(rows) + _state_lines(report)
+    lines = columns(rows) + _last_call_lines(report) + _state_lines(report)
     if report.difference:  # A warning that the object's state diverges between replicas.
         lines = [*lines, "", printable(report.difference)]
     if (failure := report.timer_failure) is not None:
@@ -121,9 +126,29 @@ def report_as_text(report: ObjectReport) -> str:
         heading = f"Exceptions in the background: {failure.count}. The last, at {at}:"
         lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
     _, *use_lines = object_lines([report.use])  # Without the empty line that begins a block.
+    use_lines += suspended_lines(report.suspended)
     use_lines += outgoing_lines(report.outgoing, report.n_outgoing)  # Its unfinished calls to Ray tasks and actors.
     use_lines += older_lines(report.older)  # Calls that still run code from before an upgrade.
     return "\n".join([*use_lines, *deadlock_lines(report.deadlocks), "", *lines])
+
+
+def _figure_as_text(name: str, value: float) -> str:
+    shown = duration(value) if name.endswith("_seconds") else f"{value:,.0f}"
+    return f"{name.removesuffix('_seconds').replace('_', ' ')} {shown}"
+
+
+def _last_call_lines(report: ObjectReport) -> list[str]:
+    """Return a block with a line for each of the object's last calls."""
+    rows = [
+        (
+            time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(call.at_s)),
+            f"[{_cut(call.key, _NAME_CHARACTERS)}].{call.method}()" if call.key else f"{call.method}()",
+            call.outcome,
+            f"session {call.session}: {call.process}",
+        )
+        for call in report.last_calls
+    ]
+    return ["", "Last calls:", *columns(rows, "  ")] if rows else []
 
 
 def _state_lines(report: ObjectReport) -> list[str]:

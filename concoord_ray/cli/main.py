@@ -45,6 +45,7 @@ _BY_TASK = {
         "delete": "cli.resume_and_delete",
         "resume": "cli.resume_and_delete",
         "kill-session": "cli.kill_session",
+        "cancel-call": "cli.cancel_call",
     },
     "save state, and bring it back": {
         "backup": "cli.saved_state",

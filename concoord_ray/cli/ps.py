@@ -18,6 +18,7 @@ from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.callers import DETACHED, IN_TASK
+from concoord_ray.protocol.monitoring import SuspendedCall, SuspendedCalls
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OlderTasks, OutgoingCall, Uses, Waiting
 
@@ -63,9 +64,34 @@ def lock_table_as_text(lock_table: Uses) -> str:
     lines += object_lines(lock_table.used)
     if lock_table.n_used > len(lock_table.used):
         lines += ["", f"... and {lock_table.n_used - len(lock_table.used):,} more in use"]
+    lines += suspended_lines(lock_table.suspended)
     return "\n".join(
         [*lines, *outgoing_lines(lock_table.outgoing, lock_table.n_outgoing), *older_lines(lock_table.older)]
     )
+
+
+def suspended_lines(suspended: SuspendedCalls) -> list[str]:
+    """Return a block with the id of each suspended call, and whether its caller is gone."""
+    if not suspended.n_calls:
+        return []
+    heading = f"Suspended calls: {suspended.n_calls:,}"
+    if suspended.n_without_caller:
+        heading += (
+            f". Without a caller: {suspended.n_without_caller:,}. Such a call continues; end it with "
+            f"'concoord cancel-call ID --ensemble ENSEMBLE'."
+        )
+    rows = [
+        (
+            call.id,
+            title_of(call),
+            f"in {call.method}()",
+            "CALLER IS GONE" if call.session is None else f"session {call.session}",
+            _FOLDERS_OF_AWAIT.sub("", call.place) or "queued by max_concurrency",
+        )
+        for call in suspended.calls
+    ]
+    more = [f"  ... and {suspended.n_calls - len(rows):,} more"] if suspended.n_calls > len(rows) else []
+    return ["", heading, *columns(rows, "  "), *more]
 
 
 def older_lines(older: Sequence[OlderTasks]) -> list[str]:
@@ -144,7 +170,7 @@ def object_lines(used: Iterable[ObjectUse]) -> list[str]:
     return lines
 
 
-def title_of(use: ObjectUse | OlderTasks | OutgoingCall) -> str:
+def title_of(use: ObjectUse | OlderTasks | OutgoingCall | SuspendedCall) -> str:
     """Return an object's name and class."""
     if not use.class_name:
         return f"what a deleted object had (id {use.object_id})"

@@ -102,8 +102,8 @@ def run(options: argparse.Namespace) -> int:
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The page itself shows members that do not answer.
     status = partial(ensemble.status, options.name)
     lock_table = partial(_lock_table, options.name, options.limit)
-    state = PageData(options.name, status, lock_table, partial(find_events, options.name))
     objects = ObjectBrowser(options.name, options.limit)
+    state = PageData(options.name, status, lock_table, partial(find_events, options.name), objects.overview)
     with Server(options.listen, options.port, state, objects, show_values=options.show_values) as server:
         print(f"Ensemble {options.name!r} is shown at {server.url} until Ctrl-C.", flush=True)
         if not server.is_local:  # It listens on an address that other machines can reach.
@@ -147,7 +147,7 @@ class Poller:
 
 
 class PageData:
-    """The data that the web page shows: the ensemble's status and events, and who holds or waits for each object.
+    """The data that the web page shows: the ensemble's status and events, the objects' figures, holders and waiters.
 
     Holders and waiters are queried separately from the status, since only a leader can report them.
     """
@@ -158,16 +158,17 @@ class PageData:
         status: Callable[[], EnsembleStatus],
         lock_table: Callable[[], Any],
         events: Callable[[], Sequence[LoggedEvent]],
+        overview: Callable[[], Any],
     ) -> None:
         self.name = name
         self._status = Poller(lambda: status_as_plain(status()) | {"events": msgspec.to_builtins(events())})
         self._lock_table = Poller(lock_table)
+        self._overview = Poller(overview)
 
     def as_json(self) -> bytes:
         """Return the data as JSON."""
-        return json.dumps(
-            {"name": self.name, "status": self._status.latest(), "uses": self._lock_table.latest()}
-        ).encode()
+        parts = {"status": self._status, "uses": self._lock_table, "overview": self._overview}
+        return json.dumps({"name": self.name} | {key: part.latest() for key, part in parts.items()}).encode()
 
 
 class Server(ThreadingHTTPServer):

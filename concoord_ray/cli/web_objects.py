@@ -17,7 +17,8 @@ from concoord_ray.api.objects.lookup import reader_of
 from concoord_ray.cli.inspect import report_as_text, report_on
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.protocol.commands import DescribeObject, ListObjects
+from concoord_ray.protocol.commands import DescribeObject, ListFigures, ListObjects
+from concoord_ray.protocol.monitoring import decode_overview
 from concoord_ray.protocol.reports import MAX_MEASURED_BYTES, ListedObject, ObjectReport, decode_report
 
 PAGE_ROWS = 20
@@ -48,6 +49,10 @@ class ObjectBrowser:
                 "next": shown[-1].object_id if len(found) > PAGE_ROWS else None,  # The next page's ``after``.
             }
 
+    def overview(self) -> Any:
+        """Return the figures and charts of the named objects."""
+        return msgspec.to_builtins(decode_overview(self._read(ListFigures())))
+
     def text_of(self, object_id: int, *, with_values: bool) -> str:
         """Return what ``concoord inspect`` prints for an object. Raises NoSuchObject."""
         with self._lock:
@@ -67,6 +72,7 @@ class ObjectBrowser:
             "name": listed.name,
             "class_name": listed.class_name,
             "is_family": report.info.is_family,
+            "figures": report.figures,
             "size_bytes": report.size_bytes,
             "least_bytes": MAX_MEASURED_BYTES if is_too_large else None,  # A lower bound for the unmeasured size.
         }

@@ -38,6 +38,8 @@ from concoord_ray.protocol.executor_messages import (
     Restore,
     Save,
     Saved,
+    Survey,
+    Surveyed,
 )
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.protocol.snapshots import SnapshotUnusable
@@ -73,6 +75,9 @@ class RequestHandler:
                 respond(self._restore(request))
             elif type(request) is Save:  # Take a snapshot.
                 self._save(request, respond)
+            elif type(request) is Survey:
+                findings = self.machine.monitor.survey(request.number, request.now_ns, request.first_counted_slot)
+                respond(Surveyed(findings))
         except BaseException as error:  # User code may raise anything, even where there is no caller to send it to.
             respond(RequestFailed(_fault_of(error)))
 

@@ -8,7 +8,8 @@ loading compares nothing, and every replica makes the same comparisons afterward
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any, Generic, TypeVar
 
 from concoord_ray.protocol.tags import stored
@@ -33,6 +34,9 @@ class SortedBlocks(Generic[T]):
 
     def __len__(self) -> int:
         return self._length
+
+    def __iter__(self) -> Iterator[T]:
+        return chain.from_iterable(self._blocks)
 
     def last(self) -> T:
         """Return the largest item."""

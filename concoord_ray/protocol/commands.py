@@ -643,6 +643,20 @@ class EndSession(_Command, frozen=True, array_like=True, tag=16):
     site: CallSite | None = None
 
 
+class CancelCall(_Command, frozen=True, array_like=True, tag=140):
+    """Cancel a suspended call of any session, or of none. The result is its "Class.method"."""
+
+    object_id: int
+    #: The number of the call's task; or, for a call that ``is_queued``, the checksum of its command.
+    number: int
+    is_queued: bool = False
+    site: CallSite | None = None
+
+
+class ListFigures(_Command, frozen=True, array_like=True, tag=141):
+    """Read: return an encoded ``monitoring.Overview``."""
+
+
 class HandleRef(NamedTuple):
     """One process's reference to an unnamed object. Each handle that reaches the process has a distinct number."""
 
@@ -882,6 +896,8 @@ Command = Union[
     ListWaits,
     DescribeObject,
     EndSession,
+    CancelCall,
+    ListFigures,
     Keep,
     Ended,
     Resume,

@@ -10,6 +10,7 @@ from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.executor_results import Usage
+from concoord_ray.protocol.monitoring import SurveyResult
 from concoord_ray.protocol.user_code_faults import FaultRecord
 
 #: Size of one read from the socket; larger ones make malloc map memory each time.
@@ -105,5 +106,22 @@ class RequestFailed(_JobMessage, tag=9):
     fault: FaultRecord
 
 
-ExecutorRequest = Union[Execute, Fork, Piece, Restore, Save]
-ExecutorResponse = Union[Executed, Forked, Piece, Saved, RequestFailed]
+class Survey(_JobMessage, tag=10):
+    """Measure the objects, and take the counts since the last survey. The response is ``Surveyed``."""
+
+    #: The replica numbers its surveys from 1.
+    number: int
+    #: The current ensemble time.
+    now_ns: int
+    #: From now on, calls count if they are in this slot or a later one.
+    first_counted_slot: int
+
+
+class Surveyed(_JobMessage, tag=11):
+    """The response to ``Survey``."""
+
+    findings: SurveyResult
+
+
+ExecutorRequest = Union[Execute, Fork, Piece, Restore, Save, Survey]
+ExecutorResponse = Union[Executed, Forked, Piece, Saved, RequestFailed, Surveyed]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.monitoring import RecentCall, SuspendedCalls
 from concoord_ray.protocol.tags import stored
 
 #: An object's size in a snapshot is measured only up to this.
@@ -305,7 +306,7 @@ class Uses:
     n_objects: int
     #: The number of sessions (client processes).
     n_sessions: int
-    #: The number of waiting calls.
+    #: The number of waiting calls, including those whose caller is gone.
     n_waiting: int
     #: The number of objects that are held or waited for.
     n_used: int
@@ -321,6 +322,8 @@ class Uses:
     outgoing: tuple[OutgoingCall, ...] = ()
     #: The calls and tasks that run an older version of their object's class; ``limit`` locations at most.
     older: tuple[OlderTasks, ...] = ()
+    #: The calls of async methods that are suspended, even if their callers are gone.
+    suspended: SuspendedCalls = field(default_factory=SuspendedCalls)
 
 
 @dataclass(frozen=True, slots=True)
@@ -439,6 +442,12 @@ class ObjectReport:
     older: tuple[OlderTasks, ...] = ()
     #: The ``release`` of the object's latest upgrade, or of its family's. Empty if none was ever given.
     release: str = ""
+    #: The object's suspended calls, even if their callers are gone.
+    suspended: SuspendedCalls = field(default_factory=SuspendedCalls)
+    #: The numbers that the metrics have of a built-in object, such as ``{"depth": 3}``. A family has its keys' sums.
+    figures: dict[str, float] = field(default_factory=dict)
+    #: The last ten calls that the leader has seen end, the latest first.
+    last_calls: tuple[RecentCall, ...] = ()
 
     @property
     def version(self) -> int:

@@ -51,6 +51,8 @@ ADDITIONS: dict[str, Addition] = {
     "Upgrade.release": Addition("1.0.0rc5", "upgrade(release=)"),
     "ReadResult": Addition("1.0.0rc5", "A result above max_frame_bytes"),
     "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes this, and the next.
+    "CancelCall": Addition("1.0.0rc5", "cancel_call"),
+    "ListFigures": Addition("1.0.0rc5", "The figures of objects"),
     "DropCall": Addition("1.0.0rc5", ""),
     "Call.returns_arguments": Addition("1.0.0rc5", ""),  # An older ensemble returns only the result.
     "Map.alter_and_get(ephemeral)": Addition("1.0.0rc5", "alter_and_get(ephemeral=True)"),

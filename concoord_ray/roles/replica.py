@@ -29,6 +29,7 @@ from typing import Any, get_args
 from msgspec.structs import replace
 from typing_extensions import override
 
+from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import Applied, DispatchersMissing, FaultRecordsExecuted, Flushed
@@ -56,6 +57,7 @@ from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.roles.replication.state_replacement import StateMessage
 from concoord_ray.roles.supervision.supervisor import Supervisor
 from concoord_ray.roles.telemetry.metric_definitions import Meter
+from concoord_ray.roles.telemetry.object_telemetry import ObjectTelemetry
 from concoord_ray.roles.telemetry.replica_telemetry import ReplicaMonitor
 from concoord_ray.storage.archive.manifest import Successor
 
@@ -79,6 +81,7 @@ class ReplicaRole(MessageHandler):
         self._process = process
         self._discovery = discovery
         self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)  # Records metrics and events.
+        self._objects: ObjectTelemetry | None = None  # It exists once the metrics are exported.
         self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
         self._replies = Replies(
             self.messenger.peers, boot.config.max_queued_commands, self._pause_reads, self._resume_reads
@@ -261,7 +264,19 @@ class ReplicaRole(MessageHandler):
         meter = self._monitor.measure(core, memory)
         if self._archiver is not None:
             self._archiver.measure(meter)
+        self._objects = self._objects or ObjectTelemetry()
+        if core is not None:
+            self._objects.measure(meter, is_leader=core.replica.is_leader)
+            self.messenger.fail_stop.step(self._survey, core)
         return meter
+
+    def _survey(self, core: ReplicaCore) -> None:
+        """Have the executor measure its objects for the next export, and tell it which slots' calls count."""
+        if self._objects is not None and self._supervisor is not None:
+            first_own_slot = core.replica.leader.adopted_below if core.replica.is_leader else NEVER
+            now_ns = core.clock.now_ns(time.monotonic())
+            self._supervisor.surveys.request(self._objects.add, now_ns, first_own_slot, core.applied_slot)
+            self._supervisor.survey_if_due()
 
     # Events of the messenger.
 
@@ -513,6 +528,7 @@ class ReplicaRole(MessageHandler):
         if replica.is_leader != self._was_leader:
             self._was_leader = replica.is_leader
             logger.info("%s %s", self.messenger.me, "leads" if self._was_leader else "follows")
+            self._survey(core)
         self.messenger.report_to_registries()
         self._monitor.watch(replica, core.quarantined)
 

@@ -22,6 +22,7 @@ from typing_extensions import override
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import Call, CallKey, ObjectInfo
 from concoord_ray.protocol.family_keys import key_of
+from concoord_ray.protocol.monitoring import MethodMetric
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.sandboxing import Sandboxing
 from concoord_ray.protocol.tags import stored
@@ -725,6 +726,9 @@ class Effects(Protocol):
 
     def record_release(self, since_ns: int) -> None:
         """Record for the metrics that a grant was released. ``since_ns`` is the ensemble time when it was granted."""
+
+    def record_metric(self, call: CallContext, metric: MethodMetric, value: float) -> None:
+        """Record a measurement that a call has made through ``ray.util.metrics``."""
 
     def audit(self, call: CallContext, action: str) -> None:
         """Have the leader write an audit line for a call's action, such as "clear of Map, object 7"."""

@@ -68,6 +68,7 @@ class ReadOnlyEffects(Effects):
     clock_ahead_ns, caches, can_snapshot = map(_delegated, ("clock_ahead_ns", "caches", "can_snapshot"))
     find_object, has_had_method, ensemble_id = map(_delegated, ("find_object", "has_had_method", "ensemble_id"))
     keeps_variable, may_write, sandboxing = map(_delegated, ("keeps_variable", "may_write", "sandboxing"))
+    record_metric = _delegated("record_metric")
     describe, is_object, copy, named = map(_delegated, ("describe", "is_object", "copy", "named"))
 
     def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:

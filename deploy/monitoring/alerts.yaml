@@ -145,3 +145,31 @@ groups:
         annotations:
           summary: "{{ $value }} objects of ensemble {{ $labels.ensemble }} are in quarantine, and answer no call."
           description: "Run `concoord status`, which names each object, its method and the cause."
+
+      - alert: ConcoordBacklogGrowing
+        expr: >-
+          delta(max by (ensemble, object) (ray_concoord_object_depth)[10m:1m]) > 0
+          and max by (ensemble, object) (ray_concoord_object_oldest_item_seconds) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.object }} of ensemble {{ $labels.ensemble }} keeps growing, and items wait for over five minutes."
+          description: "Add consumers, or find the stuck ones with `concoord ps`."
+
+      - alert: ConcoordDeadLetters
+        expr: max by (ensemble, object) (ray_concoord_object_dead_letters) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.object }} of ensemble {{ $labels.ensemble }} has {{ $value }} dead letters."
+          description: "Read their reasons with the queue's dead_letters(). Then call redrive() or discard_dead_letters()."
+
+      - alert: ConcoordLockHeldTooLong
+        expr: >-
+          max by (ensemble, object) (ray_concoord_object_longest_hold_seconds) > 600
+          and max by (ensemble, object) (ray_concoord_object_waiters) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.object }} of ensemble {{ $labels.ensemble }} has been held for {{ $value | humanizeDuration }}, and calls wait for it."
+          description: "Run `concoord ps`, which names the holder. If it hangs, end it, or run `concoord kill-session`."

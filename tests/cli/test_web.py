@@ -55,7 +55,7 @@ def server(ensemble: Ensemble) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def serving(ensemble: Ensemble, *, show_values: bool = False) -> Iterator[Server]:
-    state = PageData("default", lambda: STATUS, ensemble.uses, lambda: [EVENT])
+    state = PageData("default", lambda: STATUS, ensemble.uses, lambda: [EVENT], dict)
     with Server("127.0.0.1", 0, state, ObjectBrowser(or_default(), 10), show_values=show_values) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
@@ -153,23 +153,23 @@ def test_the_objects_come_in_pages_and_can_be_filtered(concoord_local: object, s
         return json.loads(get(server, f"objects?{query}")[2])
 
     hits = concoord.Counter.options(name="Hits").keyed()
-    for key in (*range(PAGE_ROWS), "count"):
+    for key in (*map(str, range(PAGE_ROWS)), "count"):
         hits[key].increment()
     _unnamed = concoord.Set.remote(["x" * 2_000_000])
     for text, found in (
         ("", ["Hits", None]),
         ("hits", ["Hits"]),
-        ("17", ["Hits[17]"]),
+        ("17", ["Hits['17']"]),
         ("count", ["Hits", "Hits['count']"]),
     ):
         assert [row["name"] for row in page(f"filter={text}")["rows"]] == found
     first = page("filter=hits%5B")
     second = page(f"filter=hits%5B&after={first['next']}")
     names = [row["name"] for row in first["rows"] + second["rows"]]
-    assert names == [f"Hits[{key!r}]" for key in (*range(PAGE_ROWS), "count")]
+    assert names == [f"Hits['{key}']" for key in (*range(PAGE_ROWS), "count")]
     assert (len(first["rows"]), second["next"]) == (PAGE_ROWS, None)
     assert 0 < first["rows"][1]["size_bytes"] < 1_000
-    assert [row["name"] for row in page("filter=hiTS%5B7")["rows"]] == ["Hits[7]"]
+    assert [row["name"] for row in page("filter=hiTS%5B%277")["rows"]] == ["Hits['7']"]
     (large,) = page("filter=set")["rows"]
     assert (large["class_name"], large["size_bytes"], large["least_bytes"]) == ("Set", None, 1 << 20)
     assert [get(server, path)[0] for path in ("objects?after=-1", "object?id=999", "object")] == [404] * 3

@@ -159,3 +159,35 @@ tests:
       - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})
         eval_time: 55m
         exp_samples: [{labels: '{alertname="ConcoordObjectQuarantined",ensemble="e"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'ray_concoord_object_depth{ensemble="e",object="bad"}', values: 5x30 5+10x30}
+      - {series: 'ray_concoord_object_oldest_item_seconds{ensemble="e",object="bad"}', values: 1x30 60+60x30}
+      - {series: 'ray_concoord_object_depth{ensemble="e",object="draining"}', values: 9000-100x60}
+      - {series: 'ray_concoord_object_oldest_item_seconds{ensemble="e",object="draining"}', values: 600+60x60}
+      - {series: 'ray_concoord_object_depth{ensemble="e",object="fast"}', values: 5+1x60}
+      - {series: 'ray_concoord_object_oldest_item_seconds{ensemble="e",object="fast"}', values: 1x60}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble, object) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordBacklogGrowing",ensemble="e",object="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'ray_concoord_object_dead_letters{ensemble="e",object="bad"}', values: 0x30 2x30}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble, object) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordDeadLetters",ensemble="e",object="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'ray_concoord_object_longest_hold_seconds{ensemble="e",object="bad"}', values: 1x30 60+60x30}
+      - {series: 'ray_concoord_object_waiters{ensemble="e",object="bad"}', values: 1x60}
+      - {series: 'ray_concoord_object_longest_hold_seconds{ensemble="e",object="unwanted"}', values: 0+60x60}
+      - {series: 'ray_concoord_object_waiters{ensemble="e",object="unwanted"}', values: 0x60}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble, object) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordLockHeldTooLong",ensemble="e",object="bad"}', value: 1}]

@@ -10,7 +10,7 @@ from concoord_ray.roles.telemetry import metric_definitions as metrics
 from tests.deploy.hosts import ROOT, require
 
 FILES = ROOT / "deploy" / "monitoring"
-METRICS = [each for each in vars(metrics).values() if isinstance(each, metrics.Metric)]
+METRICS = [each for each in vars(metrics).values() if isinstance(each, metrics.Metric)] + list(metrics.FIGURES.values())
 SERIES = {f"ray_concoord_{each.name}{'_bucket' if each.buckets else ''}" for each in METRICS}
 
 

@@ -20,9 +20,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Literal
 
-import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
-
-from concoord_ray.api.class_checks.determinism_rules import RAYS_METRICS, SHARED_STATE
+from concoord_ray.api.class_checks.determinism_rules import SHARED_STATE
 from concoord_ray.api.class_checks.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
 from concoord_ray.errors.advice import ADVICE_ON_HELPERS
@@ -63,11 +61,6 @@ def check_determinism(
         if any(finding.is_in_helper and finding.rule.can_run for finding in certain):  # A helper is outside the class.
             message += f"\n{ADVICE_ON_HELPERS}"
         raise NotDeterministic(message)
-    warned_once = set()
     for finding in all_findings:
-        if finding.rule in warned_once:
-            continue
-        if finding.rule is RAYS_METRICS:  # One warning covers all such lines.
-            warned_once.add(finding.rule)
         text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))

@@ -37,11 +37,6 @@ PROCESS_SETTING = Rule("changes a setting of its process, which later calls and 
 GRAD_MODE = Rule("changes a setting of its process, which all objects share, and snapshots do not keep",
                  "write 'with torch.no_grad():' in each method that needs it", "torch: set_grad_enabled",
                  is_certain=False)
-RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
-                    "record them in the caller, or in an actor that reads the object", """
-    ray.util.metrics: Counter Gauge Histogram; ray.serve.metrics: Counter Gauge Histogram;
-    ray.util.metrics.Counter: inc; ray.util.metrics.Gauge: set; ray.util.metrics.Histogram: observe""",
-    is_certain=False)
 INPUT_OR_OUTPUT = Rule("does input or output", f"{_IN_A_TASK}; or do it in the caller", """
     builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
     os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
@@ -105,7 +100,6 @@ _RULES = (
          "keep the values in a dict", "builtins: globals", is_certain=False),
     PROCESS_SETTING,
     GRAD_MODE,
-    RAYS_METRICS,
 )
 NUMPYS_CLOCK = Rule("reads the clock of its replica", 'use numpy.datetime64(time.time_ns(), "ns")')
 REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...). If it is async, "

@@ -1,8 +1,9 @@
-"""Extend this process's lease, and inspect or end the session of another process."""
+"""Extend this process's lease, inspect or end the session of another process, and cancel its calls."""
 
 from __future__ import annotations
 
 import contextlib
+import re
 
 from concoord_ray.api.names import or_default
 from concoord_ray.api.objects.lookup import checked_positive, reader_of
@@ -12,7 +13,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import ask, connection_to
-from concoord_ray.protocol.commands import EndSession, ListUses
+from concoord_ray.protocol.commands import CancelCall, EndSession, ListUses
 from concoord_ray.protocol.reports import SessionUses, decode_session_lock_table
 
 
@@ -82,3 +83,35 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
     command = EndSession(checked_positive(session), checked_positive(limit), current_site())
     _, answer = ask(or_default(ensemble), command, readonly=False)
     return decode_session_lock_table(answer)
+
+
+def cancel_call(call: str, *, ensemble: str | None = None) -> str:
+    """Cancel a suspended call of an async method, such as one whose caller has died.
+
+    As after ``ray.cancel``, the method's ``await`` raises CancelledError, and what the method did before remains in
+    effect. A caller that still waits gets CallCancelled. A call that is queued by ``max_concurrency`` never starts.
+
+    Args:
+        call: The call's ``id``, as shown by ``ps`` and ``inspect``.
+        ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+
+    Returns:
+        The class and method of the cancelled call, as "Class.method".
+
+    Raises:
+        ConfigurationError: If there is no such call, as when it has ended meanwhile.
+
+    Examples:
+        ```python
+        for call in concoord.ps().suspended.calls:
+            if call.session is None:  # Its caller is gone.
+                concoord.cancel_call(call.id)
+        ```
+    """
+    found = re.fullmatch(r"([0-9]{1,18}):(q?)([0-9]{1,18})", call.strip()) if isinstance(call, str) else None
+    if found is None:
+        raise ConfigurationError(f"{quoted(call)} is not the id of a call, such as '3:17'. 'concoord ps' lists them.")
+    object_id, queued, number = found.groups()
+    command = CancelCall(int(object_id), int(number), is_queued=bool(queued), site=current_site())
+    _, method = ask(or_default(ensemble), command, readonly=False)
+    return str(method)

@@ -28,6 +28,7 @@ from concoord_ray.executor.sandbox.library_generators import LibraryGenerators
 from concoord_ray.executor.sandbox.log_records import logging_patches
 from concoord_ray.executor.sandbox.randomness import RANDOM_FUNCTIONS, draws_of, random_patches, redirect_drawing
 from concoord_ray.executor.sandbox.ray_functions import ray_patches
+from concoord_ray.executor.sandbox.ray_metrics import metrics_patches
 from concoord_ray.executor.sandbox.side_effects import torch_save_patches
 from concoord_ray.executor.sandbox.stdlib_patches import Assignment, IgnoredWarning, Patch, Redirect, check_effects
 from concoord_ray.executor.sandbox.thread_locks import lock_patches
@@ -42,9 +43,16 @@ _LIBRARY_PATCHES: dict[str, tuple[Callable[[Any], Iterable[Patch]], ...]] = {
     "numpy": (numpy_empty_patches,),
     "torch": (torch_empty_patches, torch_save_patches),
     "ray": (ray_patches,),
+    "ray.util.metrics": (metrics_patches,),
 }
 #: For each of these libraries, an attribute that is defined late in its import, and so shows that it is ready to patch.
-_LATE_NAMES = {"asyncio": "to_thread", "numpy": "empty_like", "torch": "empty_like", "ray": "cancel"}
+_LATE_NAMES = {
+    "asyncio": "to_thread",
+    "numpy": "empty_like",
+    "torch": "empty_like",
+    "ray": "cancel",
+    "ray.util.metrics": "Gauge",
+}
 
 
 class Sandbox:

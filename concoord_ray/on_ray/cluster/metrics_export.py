@@ -11,6 +11,7 @@ from typing import Any
 
 from ray.util.metrics import Counter, Gauge, Histogram
 
+from concoord_ray.protocol.monitoring import MethodMetric
 from concoord_ray.roles.messaging.member_directory import MemberReport
 from concoord_ray.roles.telemetry.limit_warnings import life_used
 from concoord_ray.roles.telemetry.metric_definitions import CERTIFICATE_LIFE, LIMIT_USED, Meter, Metric
@@ -22,6 +23,12 @@ _INTERVAL_S = 1.0
 _SAMPLE_SIZE = 32
 #: Ray refuses to add 0 to a counter. Adding this tiny value instead creates the series, and is later rounded away.
 _ALMOST_ZERO = sys.float_info.min
+#: Ray's class for each kind of metric, and its method that records a value.
+_KINDS: dict[str, tuple[Any, Any]] = {
+    "Counter": (Counter, Counter.inc),
+    "Gauge": (Gauge, Gauge.set),
+    "Histogram": (Histogram, Histogram.observe),
+}
 
 
 class Exporter:
@@ -31,6 +38,10 @@ class Exporter:
         self._labels = {"ensemble": ensemble, "member": member}
         self._series: dict[tuple[Metric, str], Any] = {}
         self._rng = random.Random()
+        #: The gauges of objects in the last export.
+        self._object_gauges: set[tuple[Metric, str]] = set()
+        #: Ray's object for each series of the methods' own metrics.
+        self._of_methods: dict[MethodMetric, Any] = {}
 
     async def export_periodically(self, measure: Callable[[], Meter]) -> None:
         """Export the metrics every second. After an error, log it and stop exporting; the member keeps running."""
@@ -43,6 +54,7 @@ class Exporter:
 
     def export(self, meter: Meter) -> None:
         """Pass a meter's measurements to Ray, and empty the meter."""
+        self._retire_object_gauges(meter)
         for key, value in meter.gauges.items():  # A key is (metric, label value).
             self._series_of(Gauge, *key).set(value)
         for key, count in meter.counts.items():
@@ -52,9 +64,31 @@ class Exporter:
             histogram = self._series_of(Histogram, metric, "", boundaries=list(metric.buckets))
             for value in self._rng.sample(values, min(len(values), _SAMPLE_SIZE)):  # Bounds the cost: one call each.
                 histogram.observe(value)
+        for series, measurements in meter.of_methods:
+            self._export_for_method(series, measurements)
+        meter.of_methods.clear()
         meter.gauges.clear()
         meter.counts.clear()
         meter.observed.clear()
+
+    def _retire_object_gauges(self, meter: Meter) -> None:
+        """Reset the gauges of deleted objects, or all after losing the leadership. Ray may repeat the last values."""
+        current = {key for key in meter.gauges if key[0].label == "object"}
+        for key in self._object_gauges - current:
+            self._series.pop(key).set(0)
+        self._object_gauges = current
+
+    def _export_for_method(self, series: MethodMetric, measurements: list[float]) -> None:
+        """Record a method's measurements in a metric of the same name, as its actor would have."""
+        if series not in self._of_methods:
+            tags = {"ensemble": self._labels["ensemble"]} | dict(series.tags)
+            options = {"boundaries": list(series.boundaries)} if series.kind == "Histogram" else {}
+            kind, _ = _KINDS[series.kind]
+            metric = kind(series.name, series.description, tag_keys=tuple(tags), **options)
+            self._of_methods[series] = metric.set_default_tags(tags)
+        _, record = _KINDS[series.kind]
+        for value in measurements:
+            record(self._of_methods[series], value)
 
     def _series_of(self, kind: Any, metric: Metric, label_value: str, **options: Any) -> Any:
         """Get or create Ray's metric object, of the class ``kind``, for a metric and a value of its label."""

@@ -35,6 +35,7 @@ from concoord_ray.protocol.executor_messages import (
     Forked,
     Piece,
     RequestFailed,
+    Surveyed,
 )
 from concoord_ray.protocol.executor_results import Sizes, Usage
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
@@ -47,6 +48,7 @@ from concoord_ray.roles.supervision.executor_pace import Pace
 from concoord_ray.roles.supervision.executor_process import ExecutorProcess
 from concoord_ray.roles.supervision.rollback_point import RollbackPoint
 from concoord_ray.roles.supervision.snapshot_fork import OnTaken, SnapshotTaker
+from concoord_ray.roles.supervision.surveys import Surveys
 from concoord_ray.roles.supervision.watchdog import Deaths, Watchdog
 from concoord_ray.roles.telemetry.slow_log import SlowLog
 
@@ -72,6 +74,8 @@ class Activity(enum.Enum):
     FORKING_FOR_SNAPSHOT = enum.auto()
     #: It takes a snapshot itself, because a fork would be missing a library's threads.
     SAVING = enum.auto()
+    #: It measures its objects, for the metrics.
+    SURVEYING = enum.auto()
 
 
 # These two are on the path of every call, and a global is looked up faster than an enum member.
@@ -123,6 +127,7 @@ class Supervisor:
         #: already running at an election has no call that the new leader must answer, since it proposes those later.
         self.wants_replies = False
         self.rollback = RollbackPoint()
+        self.surveys = Surveys()
         self._anti_entropy = anti_entropy  # Tracks where this replica's state diverges from the leader's.
         self._boot = boot
         self._done = done
@@ -153,6 +158,7 @@ class Supervisor:
         self._child: ExecutorProcess | None = None
         self.status.is_starting = True
         self.rollback.on_new_executor()
+        self.surveys.on_new_state()
 
     # Called by the role.
 
@@ -215,6 +221,11 @@ class Supervisor:
         self._snapshots.holds_up_calls = holds_up_calls
         self.rollback.wants_snapshot = False
         self._advance()
+
+    def survey_if_due(self) -> None:
+        """Begin the survey that ``surveys`` asks for, now or after the executor's current request."""
+        if self.surveys.is_due and not self.status.is_starting:  # Otherwise it precedes the first job.
+            self._advance()
 
     def drop_reads(self) -> None:
         """Discard the reads that have not started, since this replica does not lead any more."""
@@ -304,7 +315,7 @@ class Supervisor:
     # Requests.
 
     def _advance(self) -> None:
-        """If the executor is idle, send its next request: a restore, a standby fork, a snapshot, or else a job."""
+        """If the executor is idle, send its next request: a restore, a standby fork, a snapshot, a survey, or a job."""
         if self._activity is not _IDLE:
             return
         if self._needs_restore:
@@ -314,6 +325,9 @@ class Supervisor:
             self._fork(Activity.FORKING_STANDBY)
         elif self._snapshots.on_taken is not None and self._may_begin_snapshot():  # ``on_taken`` means one is wanted.
             self._begin_snapshot()
+        elif self.surveys.is_due:
+            self._activity = Activity.SURVEYING
+            self._executor.send(self.surveys.begin())
         elif not self.pace.is_paused and (job := self._next_job()) is not None:  # Throttling delays only jobs.
             self._activity = _EXECUTING
             self._job = job
@@ -398,6 +412,9 @@ class Supervisor:
             self.rollback.lose_standby()
         elif type(response) is Forked:
             self._forked(response)
+        elif type(response) is Surveyed:
+            self._activity = _IDLE
+            self.surveys.end(response.findings)
         elif type(response) is RequestFailed:  # The request raised, and left the executor's state undefined.
             self._stop_at(response.fault)
         elif process is self._executor:
@@ -568,6 +585,7 @@ class Supervisor:
         rollback.awaits_snapshot = False  # A snapshot in progress may be ahead of the state, so is no rollback point.
         self._next_slot = rollback.slot
         self._anti_entropy.rolled_back()
+        self.surveys.on_new_state()
 
     def _kill_executor(self) -> None:
         self._executor.kill()

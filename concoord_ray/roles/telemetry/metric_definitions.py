@@ -1,7 +1,7 @@
 """Define the metrics and events of an ensemble. ``cluster.metrics_export`` hands them to Ray.
 
 Ray takes microseconds to record a value. So a role records its values in a ``Meter``, which is exported to Ray and
-emptied once a second. No label has a value that users choose, except the ensemble's name.
+emptied once a second. Users choose the values of two labels: ``ensemble``, and ``object``, whose number is bounded.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from functools import partial
 
 from concoord_ray import errors
 from concoord_ray.errors.advice import with_ensemble
+from concoord_ray.protocol.monitoring import MethodMetric
 
 #: The maximum number of observations that a histogram keeps between two exports.
 _MAX_OBSERVATIONS = 50_000
@@ -67,6 +68,32 @@ DIFFERING = Metric("objects_with_other_answers", "Objects whose states and answe
 LIMIT_USED = Metric("limit_used_ratio", "Share that is in use of a limit at which calls fail.", "limit")
 CERTIFICATE_LIFE = Metric("certificate_life_used_ratio", "Share of its life that the TLS certificate has behind it.")
 
+OBJECT_CALLS = Metric("object_calls_total", "Calls of a named object that have ended.", "object")
+OBJECT_ERRORS = Metric("object_errors_total", "Calls of a named object that raised, or were refused.", "object")
+OBJECTS_LEFT_OUT = Metric("objects_left_out", "Named objects without their own series.")
+MEASUREMENTS_DROPPED = Metric("measurements_dropped_total", "Measurements of methods' own metrics beyond a limit.")
+#: The gauges of named objects, by the name of their figure.
+FIGURES = {
+    figure: Metric(f"object_{figure}", description, "object")
+    for figure, description in {
+        "depth": "Items that are ready in a queue.",
+        "oldest_item_seconds": "Age of the oldest item that is ready in a queue.",
+        "in_flight": "Items of a work queue that were delivered, and not acknowledged yet.",
+        "delayed": "Items of a work queue that wait for a delay or a retry.",
+        "dead_letters": "Dead letters of a work queue.",
+        "waiters": "Calls that wait in an object.",
+        "holders": "Holders of a lock or semaphore.",
+        "longest_hold_seconds": "Age of the oldest grant of a lock or semaphore.",
+        "permits": "Available permits of a semaphore or rate limiter.",
+        "entries": "Size of a map or set.",
+        "items_done": "Items of a durable_map that have a result.",
+        "items_failed": "Items of a durable_map that have failed in this run.",
+        "items_running": "Items of a durable_map that are running.",
+        "items_waiting": "Items of a durable_map that have yet to run.",
+        "remaining_seconds": "Estimated time until a durable_map has finished.",
+    }.items()
+}
+
 
 class Meter:
     """One member's measurements since the last export. ``gauges`` and ``counts`` are keyed by (metric, label value)."""
@@ -78,6 +105,8 @@ class Meter:
             float, {(counter, value): 0 for counter in counters for value in counter.values}
         )
         self.observed: dict[Metric, deque[float]] = defaultdict(partial(deque, maxlen=_MAX_OBSERVATIONS))
+        #: What methods have recorded through ``ray.util.metrics``.
+        self.of_methods: list[tuple[MethodMetric, list[float]]] = []
 
 
 class EventKind(str, enum.Enum):

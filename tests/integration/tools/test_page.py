@@ -52,8 +52,8 @@ def test_markup_in_names_and_values_is_shown_as_text(browser: Browser, url: str)
     concoord.Map.options(name=name).remote({MARKUP: MARKUP})
     filter_by(browser, url, "page <IMG")
     until(lambda: browser.texts("#rows b") == [name])
-    _, class_name, size = browser.texts("#rows button > *")
-    assert (class_name, size.split()[1]) == ("Map", "bytes")
+    _, class_name, figures, size = browser.texts("#rows button > *")
+    assert (class_name, figures, size.split()[1]) == ("Map", "entries 1", "bytes")
     browser.click("#rows button")
     until(lambda: "State:" in browser.texts("#view-text")[0])
     assert browser.texts("#view-name") == [name]
@@ -86,7 +86,7 @@ def test_the_members_are_said_to_be_loading_until_their_status_comes(browser: Br
         may_answer.wait(PATIENCE_S)
         return concoord.status()
 
-    state = PageData("default", slow_status, lambda: None, list)
+    state = PageData("default", slow_status, lambda: None, list, lambda: None)
     with Server("127.0.0.1", 0, state, ObjectBrowser("default", 10)) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
@@ -123,6 +123,39 @@ def test_a_call_that_awaits_is_shown_by_its_caller_and_the_name_of_the_file(brow
     assert str(Path(__file__).parent) not in row
     assert not any("Gate.enter" in title for title in browser.texts("#uses b"))
     ray.cancel(ref)
+
+
+def test_a_queue_has_its_figures_and_a_chart_and_a_map_its_progress(browser: Browser, url: str) -> None:
+    def tile_of(name: str) -> str:
+        return next((" ".join(text.split()) for text in browser.texts(".tile") if text.startswith(name)), "")
+
+    jobs = concoord.WorkQueue.options(name="page jobs").remote()
+    jobs.put_many(range(5))
+    jobs.reject(jobs.receive())
+    concoord.durable_map(abs, [-1, -2], name="page map")
+    browser.open(url)
+    shown = until(lambda: "peak 4" in tile_of("page jobs") and tile_of("page jobs"))
+    assert "4 ready" in shown
+    assert "1 dead letters" in shown
+    assert browser.texts(".tile svg polyline")
+    assert tile_of("page map").endswith("2 done 100% of 2 items finished")
+
+
+def test_a_call_without_a_caller_is_shown_with_the_command_that_cancels_it(browser: Browser, url: str) -> None:
+    class Door:
+        async def knock(self) -> None:
+            await asyncio.Event().wait()
+
+    door = concoord.replicated(Door).options(name="page door").remote()
+    ref = door.knock.remote()
+    (waiting,) = until(lambda: concoord.inspect("page door").use.waiting)
+    concoord.kill_session(waiting.session)
+    with pytest.raises(concoord.ConcoordError):
+        ray.get(ref, timeout=PATIENCE_S)
+    browser.open(url)
+    (command,) = until(lambda: browser.texts(".orphan code"))
+    assert concoord.cancel_call(command.removeprefix("concoord cancel-call ")) == "Door.knock"
+    until(lambda: not browser.texts(".orphan"))
 
 
 def test_another_site_cannot_read_values(browser: Browser, url: str, tmp_path: Path) -> None:

@@ -33,10 +33,14 @@ class TokenCounter:
         overlap with a chance of one in four million. So do two runs of one ensemble that start at least three months
         apart.
         """
-        offset = _first_offset_of(ensemble) + self.last_token * _IDS_PER_TOKEN
-        first = _IDS[offset % len(_IDS)]
+        first = self.next_id(ensemble)
         self.last_token += count // _IDS_PER_TOKEN + 1
         return range(first, first + count)
+
+    def next_id(self, ensemble: str) -> int:
+        """Return the first id that ``new_ids`` would return now."""
+        offset = _first_offset_of(ensemble) + self.last_token * _IDS_PER_TOKEN
+        return _IDS[offset % len(_IDS)]
 
     def skip(self, count: int) -> None:
         """Skip tokens that callers may have received, although this state has no record of them."""
