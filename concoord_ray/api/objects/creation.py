@@ -51,7 +51,8 @@ from concoord_ray.on_ray.caller.actor_compatibility import (
     with_call_order,
 )
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
-from concoord_ray.on_ray.caller.handle import Handle, resolve_refs, resolve_refs_async
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.ref_values import resolve_refs, resolve_refs_async
 from concoord_ray.on_ray.caller.reference_counting import CountedReference, watch_end
 from concoord_ray.on_ray.ray_private.worker import current_job, current_process
 from concoord_ray.protocol.callers import Creator

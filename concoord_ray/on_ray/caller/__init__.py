@@ -8,6 +8,8 @@
 - ``several_refs``: the refs of a call with ``num_returns``. ``awaited_refs``: refs that detect a cancelled await.
 - ``loop_budget``: decides whether ``.remote()`` may block an event loop to wait for its reply.
 - ``ref_arguments``: ``ObjectRef``s among the arguments of a call. ``stored_refs``: refs in the replicated state.
+- ``ref_values``: replaces such arguments by their values, for a caller that waits.
+- ``received_handles``: finds the ensemble of an unpickled handle.
 - ``reference_counting``: keeps unnamed objects alive while Ray's processes have handles to them.
 - ``job_logs``: routes the output of methods in the way that this process's Ray job routes an actor's output.
 - ``relay``: tunnels the connections of a process that is outside the cluster and uses Ray Client.

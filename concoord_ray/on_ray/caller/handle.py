@@ -8,8 +8,8 @@ pickled as names and ids, and uses the connection of the process that it is unpi
 key (``_FamilyHandle``), and may be sharded over several ensembles (``SpreadHandle``). Unnamed objects are reference
 counted (``reference_counting``). A call's **owner** identifies the calling thread or task, which holds any grant (such
 as a lock) that the call acquires. A method's flags say whether it acquires (``TAKES``, alias ``ACQUIRES``), releases
-(``GIVES_BACK``, alias ``RELEASES``), or may wait inside its object (``PARKS``). Pickles name ``Handle`` and
-``received`` by this module.
+(``GIVES_BACK``, alias ``RELEASES``), or may wait inside its object (``PARKS``). Pickles and stored hashes
+name ``received`` and the classes of handles and methods by this module, so they cannot move.
 
 A Ray worker imports this module during its first call, when it unpickles a handle. So whatever a call with plain
 arguments does not need is imported lazily.
@@ -23,7 +23,7 @@ import functools
 import importlib
 import operator
 import threading
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from inspect import Signature
 from numbers import Number
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, ParamSpec, TypeVar, cast, overload
@@ -64,15 +64,14 @@ from concoord_ray.on_ray.caller.actor_compatibility import (
 from concoord_ray.on_ray.caller.ensemble_connection import (
     EnsembleConnection,
     connection_to,
-    connections,
     ensembles_with_handles,
-    find_connection,
     stand_in,
 )
 from concoord_ray.on_ray.caller.expected_class import EXPECTED_CLASS, check_expected_class
 from concoord_ray.on_ray.caller.object_refs import start_for_ref
+from concoord_ray.on_ray.caller.received_handles import name_of_ensemble, register_at_once
+from concoord_ray.on_ray.caller.ref_values import refs_among, resolve_refs, resolve_refs_async, with_refs_replaced
 from concoord_ray.on_ray.caller.reference_counting import CountedReference
-from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.ray_private import remote_functions
 from concoord_ray.on_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
 from concoord_ray.on_ray.ray_private.worker import current_job
@@ -440,12 +439,12 @@ class Method(Generic[P, R]):
         The arguments' handles are appended to ``used``. ``is_blocked`` means that the caller waits for the result.
         """
         arguments = None
-        if (args or kwargs) and (refs := _refs_among(args, kwargs)):
+        if (args or kwargs) and (refs := refs_among(args, kwargs)):
             from concoord_ray.on_ray.caller.ref_arguments import RefArguments  # noqa: PLC0415
 
             # The other arguments are pickled now, since the caller may change them before the refs are ready.
             refs = list(dict.fromkeys(refs))
-            args, kwargs = _with_refs_replaced(
+            args, kwargs = with_refs_replaced(
                 {ref: Placeholder(position) for position, ref in enumerate(refs)}, args, kwargs
             )
             arguments = RefArguments(connection, refs, used, functools.partial(self._with_values, args, kwargs))
@@ -565,7 +564,7 @@ class _GivingBack(Method[P, R]):
         """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""
         with contextlib.suppress(Exception):  # If the caller failed with a real error, it may recur here.
             client = self._handle.concoord_connection().client
-            if call is None and not _refs_among(args, kwargs):  # Waiting for a ref would defeat the interrupt.
+            if call is None and not refs_among(args, kwargs):  # Waiting for a ref would defeat the interrupt.
                 call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
             if call is not None:
                 client.cancel(call)  # A release is never cancelled: the client sends it, and drops the result.
@@ -1091,10 +1090,6 @@ def _info_for_key(family: ObjectInfo, key_text: str) -> ObjectInfo:
     return replace(family, name=keyed_name(family.name, key_text), key_text=key_text)
 
 
-#: The names of known ensembles by id.
-_ensemble_names: dict[str, str] = {}
-
-
 def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = _NO_TOKEN) -> Handle[Any]:
     """Rebuild a handle from a call's result or another process's pickle. For an unnamed object, count the reference.
 
@@ -1109,7 +1104,7 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
     if type(token) is tuple:
         name, senders_job, token = token
     else:
-        name = _name_of_ensemble(ensemble)
+        name = name_of_ensemble(ensemble)
         senders_job = None
     if info.name is not None:  # Its name keeps the object alive, so its handles are not counted.
         return Handle(name, ensemble, info)
@@ -1119,19 +1114,8 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
     # The sender's job may end before this process makes its first call, and the object would end with it. ``_NO_TOKEN``
     # is a placeholder, since a token of None would mean that this process has already registered.
     counted_ref = CountedReference(info.object_id, _NO_TOKEN if token is None else token)
-    _register_at_once(counted_ref, name, ensemble)
+    register_at_once(counted_ref, name, ensemble)
     return Handle(name, ensemble, info, counted_ref)
-
-
-def _register_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> None:
-    """Register this process's reference to an unnamed object now, instead of at the first call."""
-    for connection in connections():
-        is_its_ensemble = connection.plan.name == name and are_related(connection.plan.ensemble, ensemble)
-        if is_its_ensemble and not connection.client.is_closed:
-            counted_ref.register(connection.client, at_once=True)
-            return
-    if name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
-        threading.Thread(target=_attach_and_register, args=(counted_ref, name, ensemble), daemon=True).start()
 
 
 def _lazy_stored_refs(name: str) -> Callable[..., Any]:
@@ -1151,25 +1135,6 @@ ray_tasks.of_ray = ray_tasks.TaskFunctions(remote_functions.parts_of, remote_fun
 ray_refs.of_ray = ray_refs.RefFunctions(*map(_lazy_stored_refs, ray_refs.RefFunctions._fields))
 
 
-def _name_of_ensemble(ensemble: str) -> str:
-    """Return the name of the ensemble with this id, or of its recovered successor. Empty if unknown or ambiguous."""
-    if ensemble not in _ensemble_names:
-        _ensemble_names.update((connection.plan.ensemble, connection.plan.name) for connection in connections())
-    if ensemble not in _ensemble_names and ray.is_initialized():
-        _ensemble_names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
-    if ensemble in _ensemble_names:
-        return _ensemble_names[ensemble]
-    names = {name for other, name in _ensemble_names.copy().items() if are_related(other, ensemble)}
-    return names.pop() if len(names) == 1 else ""
-
-
-def _attach_and_register(counted_ref: CountedReference, name: str, ensemble: str) -> None:
-    """Connect to the ensemble, unless it was shut down, and register this process's reference to the object."""
-    connection = find_connection(name, ensemble)
-    if connection is not None and are_related(connection.plan.ensemble, ensemble):
-        counted_ref.register(connection.client, at_once=True)
-
-
 #: Operators that a handle forwards as calls. ``HandleBase`` provides ``with``, and ``_truth_of`` makes no call.
 _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
 
@@ -1187,33 +1152,3 @@ def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
         return property(lambda handle: vars(handle)[name] if name in vars(handle) else handle.__getattr__(name))
 
     return type(Handle.__name__, (Handle,), {"__bool__": _truth_of, **{name: make(name) for name in operators}})
-
-
-def resolve_refs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Wait for any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
-    refs = _refs_among(args, kwargs)
-    return _with_refs_replaced(dict(zip(refs, ray.get(refs), strict=True)), args, kwargs) if refs else (args, kwargs)
-
-
-async def resolve_refs_async(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Await any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
-    refs = _refs_among(args, kwargs)
-    return _with_refs_replaced({ref: await ref for ref in refs}, args, kwargs) if refs else (args, kwargs)
-
-
-def _refs_among(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[ray.ObjectRef[Any]]:
-    """Return the top-level arguments that are ObjectRefs."""
-    if not args and not kwargs:
-        return []
-    return [argument for argument in (*args, *kwargs.values()) if isinstance(argument, ray.ObjectRef)]
-
-
-def _with_refs_replaced(
-    values: Mapping[ray.ObjectRef[Any], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments with each top-level ObjectRef replaced by its item of ``values``."""
-
-    def fill(argument: Any) -> Any:
-        return values[argument] if isinstance(argument, ray.ObjectRef) else argument
-
-    return tuple(map(fill, args)), {name: fill(argument) for name, argument in kwargs.items()}
