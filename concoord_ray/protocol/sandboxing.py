@@ -9,7 +9,7 @@ SANDBOXING_SINCE = 14
 
 
 class Sandboxing(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How an object's code runs. The defaults apply to every object that was created before 1.0.0rc5."""
+    """How an object's code runs. The defaults apply to every object whose ``Create`` lacked this record."""
 
     #: The local time zone, as ``interpreter.time_zones`` writes it. Empty for UTC.
     time_zone: str = ""
