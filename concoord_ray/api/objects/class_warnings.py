@@ -18,6 +18,7 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
 from concoord_ray.runtime.pickling.digests.constructor_arguments import differing_fields, is_field, texts_differ
+from concoord_ray.runtime.pickling.digests.object_settings import IGNORED_LIMIT
 
 
 class EditedClassWarning(UserWarning):
@@ -64,6 +65,12 @@ def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
         )
         if info.is_family and differing != [IDLE_TTL]:  # ``configure`` cannot change ``idle_ttl``.
             text += " The family's configure(...) changes the arguments for its next objects."
+        warn_caller(text, ArgumentsIgnored)
+    if (limit := info.given.get(IGNORED_LIMIT)) is not None:
+        text = (
+            f"The {info.class_name} called {info.name!r} exists with max_concurrency={int(limit) or None}, which only "
+            f"concoord.upgrade changes. The value in this call is ignored."
+        )
         warn_caller(text, ArgumentsIgnored)
 
 

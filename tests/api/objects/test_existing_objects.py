@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime as dt
 import pickle
 import uuid
@@ -18,6 +19,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.api.objects import requested_settings
 from concoord_ray.executor.state_machine.lifecycle import object_creation
+from concoord_ray.executor.state_machine.methods import constructors
 from concoord_ray.executor.state_machine.tables import groups
 from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.threadingobject import DSemaphore
@@ -78,14 +80,50 @@ def test_an_adaptive_rate_does_not_evict_the_values_that_workers_ask_for():
         find(concoord.RateLimiter).remote(3)
 
 
-def test_the_slots_of_an_earlier_release_record_no_history(monkeypatch):
-    monkeypatch.setattr(groups, "TRACKS_SETTINGS_SINCE", RULES_VERSION + 1)
-    gpus = find(concoord.Semaphore).remote(1)
-    for value in 2, 3:
-        gpus.resize(value)
+@contextlib.contextmanager
+def earlier_release():
+    """Execute slots as a release did that recorded no settings."""
+    with pytest.MonkeyPatch.context() as patch:
+        for module in groups, constructors:
+            patch.setattr(module, "TRACKS_SETTINGS_SINCE", RULES_VERSION + 1)
+        yield
+
+
+def test_a_setting_that_an_earlier_release_has_replaced_is_not_refused(concoord_local):
+    with earlier_release():
+        gpus = find(concoord.Semaphore).remote(1)
+        for value in 2, 3:
+            gpus.resize(value)
     assert find(concoord.Semaphore).remote(1) == find(concoord.Semaphore).remote(3) == gpus
+    for value in 1, 4:
+        with pytest.warns(concoord.ArgumentsIgnored):
+            assert find(concoord.Semaphore).remote(2) == gpus
+        gpus.resize(value)
+        concoord_local.restart()
+
+
+def test_a_setting_that_an_earlier_release_has_not_changed_is_checked():
+    with earlier_release():
+        find(concoord.Semaphore).remote(8)
     with pytest.raises(concoord.ObjectExists):
         find(concoord.Semaphore).remote(2)
+
+
+def test_a_family_that_an_earlier_release_has_configured_is_not_refused():
+    with earlier_release():
+        limits = find(concoord.RateLimiter).keyed(rate=5, burst=10)
+        limits.configure(rate=10, burst=20)
+    with pytest.warns(concoord.ArgumentsIgnored):
+        assert find(concoord.RateLimiter).keyed(rate=5, burst=10) == limits
+
+
+@pytest.mark.parametrize("is_decorated", [True, False])
+def test_a_limit_that_an_earlier_release_has_replaced_is_not_refused(is_decorated):
+    cls = clerk("hello", max_concurrency=2) if is_decorated else clerk("hello").options(max_concurrency=2)
+    with earlier_release():
+        concoord.upgrade(find(cls).remote(), cls.options(max_concurrency=8))
+    with pytest.warns(concoord.ArgumentsIgnored, match="max_concurrency=8"):
+        assert find(cls).remote().greet() == "hello"
 
 
 def test_initial_contents_and_the_arguments_of_a_subclass_are_no_settings():

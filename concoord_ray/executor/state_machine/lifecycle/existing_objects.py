@@ -15,7 +15,7 @@ from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OTHER_LIMIT, Create, MethodFlag, any_has
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.runtime.pickling.digests.constructor_arguments import is_hashed, texts_differ
-from concoord_ray.runtime.pickling.digests.object_settings import BUILTIN_SETTINGS
+from concoord_ray.runtime.pickling.digests.object_settings import BUILTIN_SETTINGS, IGNORED_LIMIT
 
 
 def answer_if_as_described(record: Record, command: Create) -> Answer:
@@ -26,14 +26,18 @@ def answer_if_as_described(record: Record, command: Create) -> Answer:
     live = _live_settings(record)
     # A setting whose value is unknown is neither accepted nor refused. The caller warns if its text differs.
     requested = {name: text for name, text in command.settings.items() if name in live}
-    for name, text in requested.items():
+    for name, text in list(requested.items()):
         if texts_differ(live[name], text) and not _has_had(record, name, text):
-            return refuse(_other_setting_error(record, name, live[name], text))
+            if not _has_unknown_past(record, name, live[name]):
+                return refuse(_other_setting_error(record, name, live[name], text))
+            del requested[name]  # The caller warns of it.
     record.record_requested_settings(requested)
     given = {**info.given, **{name: text for name, text in requested.items() if name != OTHER_LIMIT}}
     limit = command.max_concurrency  # 0 means that the caller has set no limit.
     if limit not in (0, record.max_concurrency) and not _has_had(record, OTHER_LIMIT, str(limit)):
-        given[OTHER_LIMIT] = str(record.max_concurrency)  # The existing limit stays, so report it.
+        # The existing limit stays, so report it. A caller without fingerprints knows only ``OTHER_LIMIT``.
+        is_excused = command.fingerprints and OTHER_LIMIT in live and _has_unknown_past(record, OTHER_LIMIT, "")
+        given[IGNORED_LIMIT if is_excused else OTHER_LIMIT] = str(record.max_concurrency)
     return value(info if given == info.given else replace(info, given=given))
 
 
@@ -64,6 +68,18 @@ def _has_had(record: Record, name: str, text: str) -> bool:
     created_with = record.info.given.get(name)
     is_original = created_with is not None and not texts_differ(created_with, text)
     return is_original or text in record.settings_history.values_of(name)
+
+
+def _has_unknown_past(record: Record, name: str, live: str) -> bool:
+    """Return whether a setting may have had values that an earlier release has not recorded."""
+    history = record.settings_history
+    if history.is_complete or name == IDLE_TTL:
+        return False
+    if name == OTHER_LIMIT:  # Only an upgrade changes it.
+        return bool(record.past_classes)
+    if record.info.is_family:  # ``configure`` has left no trace.
+        return True
+    return any(texts_differ(record.info.given.get(name, ""), text) for text in (live, *history.values_of(name)))
 
 
 def _other_setting_error(record: Record, name: str, live: str, requested: str) -> ObjectExists:

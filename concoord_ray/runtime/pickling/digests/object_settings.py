@@ -70,6 +70,8 @@ class SettingsHistory(msgspec.Struct, frozen=True, array_like=True):
     replaced: tuple[tuple[str, str], ...] = ()
     #: The first values, and those with which ``get_if_exists`` has found the object. Changes never evict these.
     requested: tuple[tuple[str, str], ...] = ()
+    #: Whether the history began with the object. An earlier release has recorded none.
+    is_complete: bool = False
 
     def values_of(self, name: str) -> list[str]:
         """Return the texts of the values that a setting has had."""
@@ -79,11 +81,15 @@ class SettingsHistory(msgspec.Struct, frozen=True, array_like=True):
         self, *, replaced: Iterable[tuple[str, str]] = (), requested: Iterable[tuple[str, str]] = ()
     ) -> SettingsHistory:
         """Return this history with further values."""
-        return SettingsHistory(_latest((*self.replaced, *replaced)), _latest((*self.requested, *requested)))
+        replaced, requested = _latest((*self.replaced, *replaced)), _latest((*self.requested, *requested))
+        return SettingsHistory(replaced, requested, self.is_complete)
 
 
-#: Objects share this until a setting changes.
+#: Objects share these until a setting changes. The second is for named objects that are tracked from their creation.
 NO_SETTINGS_HISTORY = SettingsHistory()
+NEW_SETTINGS_HISTORY = SettingsHistory(is_complete=True)
+#: The key in ``ObjectInfo.given`` that reports a ``max_concurrency`` which the object may have had, but lacks now.
+IGNORED_LIMIT = "ignored max_concurrency"
 
 
 def _latest(values: tuple[tuple[str, str], ...]) -> tuple[tuple[str, str], ...]:
