@@ -11,10 +11,12 @@ import dataclasses
 import dis
 import functools
 import inspect
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from itertools import pairwise
+from pathlib import PurePath
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -30,6 +32,9 @@ from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
 _CODE = "<code>"
 _LOADS_VARIABLE = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
 _LOADS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+_CONSTRUCTORS = ("__init__", "__post_init__")
+#: Where Ray unpacks a job's files. The name differs in each cluster, and after an edit of any file.
+_FOLDER_OF_JOB = re.compile(r"/\S*?/runtime_resources/(?:working_dir|py_modules)_files/[^/]+")
 
 
 def source_of(function: Any) -> tuple[dict[str, bytes], dict[str, bytes]]:
@@ -57,6 +62,10 @@ class _SourceWalk:
         self._attributes: list[tuple[str, str, Any]] = []
         self._read: set[str] = set()  # The attribute names that the code reads.
         self._changed: set[str] = set()  # The names of the variables that the code changes.
+        #: (name, variables that it changes) of each method of the user's classes.
+        self._method_changes: list[tuple[str, set[str]]] = []
+        #: The class that has a function as a method, and its name there.
+        self._owners: dict[FunctionType, tuple[type, str]] = {}
         call = inspect.getattr_static(root, "__call__", None)
         #: The attributes that the function itself assigns to, as in ``self.n_calls += 1``.
         self._assigned: set[str] = set()
@@ -78,10 +87,13 @@ class _SourceWalk:
                     self._attributes.append((owner, name, value))
                 elif name not in self._assigned:
                     self.add_variable(f"{owner}.{name}", value)
+        # A method that no code calls, such as a setter, has at most prepared the values before the map.
+        called = (names for method, names in self._method_changes if method in self._read or _is_dunder(method))
+        changed = self._changed.union(*called)
         variables = {
             name: hash_tokens(list(hashes))
             for name, hashes in self._hashes.items()
-            if self._changed.isdisjoint(name.split("."))
+            if changed.isdisjoint(name.split(".")) and name not in changed
         }
         return _hashes_of_code(self._code), variables
 
@@ -117,6 +129,8 @@ class _SourceWalk:
     def _normalized(self, value: Any) -> Any:
         """Return what to hash for a part of a variable. Queue the code and the attributes that it leads to."""
         kind = type(value)
+        if (kind is str or isinstance(value, PurePath)) and "/runtime_resources/" in str(value):
+            return _FOLDER_OF_JOB.sub("<job>", str(value))
         if kind in (int, str, bytes) or is_service(value):
             return as_comparable(value)
         if kind is FunctionType:
@@ -173,7 +187,7 @@ class _SourceWalk:
         steps = _steps_of(function)
         self._code.append(code)
         self._read.update(_operands(steps, *_LOADS_ATTRIBUTE))
-        self._changed.update(_changed_by(code, steps))
+        self._note_changes(function, steps)
         variables = variables_of(function)
         for name, value in (variables.globals | variables.bound).items():
             if name not in variables.globals and name not in code.co_freevars:  # A parameter's default.
@@ -189,6 +203,19 @@ class _SourceWalk:
             elif not _is_dunder(name):  # ``__file__`` differs in each job.
                 self.add_variable(name, value)
 
+    def _note_changes(self, function: FunctionType, steps: list[dis.Instruction]) -> None:
+        changed = _changed_by(function.__code__, steps)
+        if function not in self._owners:
+            self._changed |= changed
+            return
+        cls, name = self._owners[function]
+        assigned = _operands(steps, "STORE_ATTR")
+        if name in _CONSTRUCTORS:  # It fills in the attributes that it has created, which are then settings.
+            changed -= assigned - vars(cls).keys()
+        else:
+            changed |= {f"{cls.__name__}.{attribute}" for attribute in _updated_attributes(steps)}
+        self._method_changes.append((name, changed))
+
     def _add_class(self, cls: type) -> None:
         for base in cls.__bases__:
             self._add_code(base)
@@ -200,6 +227,8 @@ class _SourceWalk:
             functions = list(functions_in(member))
             for function in functions:
                 if not _is_generated(cls, name, function):
+                    if id(function) not in self._seen:
+                        self._owners[function] = cls, name
                     self._add_code(function)
             if not functions:
                 self._add_attributes(cls.__name__, {name: member})
@@ -260,6 +289,11 @@ def _changed_by(code: CodeType, steps: list[dis.Instruction]) -> set[str]:
     only_read = _operands(steps, "STORE_ATTR") & _operands(steps, *_LOADS_VARIABLE) - _operands(steps, "STORE_GLOBAL")
     nonlocals = _operands(steps, "STORE_DEREF").intersection(code.co_freevars)
     return set(changed_by(code)) - only_read | nonlocals
+
+
+def _updated_attributes(steps: list[dis.Instruction]) -> set[str]:
+    """Return the attributes that a function both reads and assigns to, as for a counter or a lazy connection."""
+    return _operands(steps, "STORE_ATTR") & _operands(steps, *_LOADS_ATTRIBUTE)
 
 
 def _fields_read(variable: str, steps: list[dis.Instruction]) -> list[str]:

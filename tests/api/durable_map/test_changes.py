@@ -15,7 +15,7 @@ from concoord_ray.api.durable_map import durable_maps
 from concoord_ray.api.durable_map.map_source import source_of
 
 HEAD = """
-import argparse, dataclasses, enum, functools, logging, math, re, threading
+import argparse, dataclasses, enum, functools, logging, math, pathlib, re, threading
 import numpy as np, ray
 """
 #: Each program defines ``score``. An edit of ``@`` from 1 to 2 must be reported with these words.
@@ -43,6 +43,10 @@ EDITS = {
     "class K(enum.Enum):\n    A = @\ndef score(x): return K(x)": "K",
     "score = functools.partial(lambda x, f: f(x), f=lambda x: @)": "other code",
     "def times(n): return lambda x: x * n\nscore = functools.partial(map, times(@))": "n",
+    "class P:\n    def __init__(self): self.t = {}; self.t['a'] = @\np = P()\ndef score(x): return p.t": "P.t",
+    "class P:\n    t = []\n    def put(self, n): self.t.append(n)\nP().put(@)\ndef score(x): return P.t": "P.t",
+    "class P:\n    def set(self, n): self.n = n\np = P(); p.set(@)\ndef score(x): return p.n": "P.n",
+    "DATA = '/ray/runtime_resources/working_dir_files/_ray_pkg_a/@.csv'\ndef score(x): return DATA": "DATA",
 }
 #: In these programs that edit cannot change a result.
 HARMLESS = [
@@ -55,6 +59,10 @@ HARMLESS = [
     "log = logging.getLogger('@'); lock = threading.Lock()\ndef score(x): log.info(lock)",
     "class M:\n    def __call__(self, x): self.calls += 1\nscore = M(); score.calls = score.unused = @",
     "S = {str(n) for n in range(99)[:: 3 - 2 * @]}\ndef score(x): return x in S",
+    "class Api:\n    def get(self): self.calls += 1\napi = Api(); api.calls = @\ndef score(x): api.get()",
+    "class Api:\n    seen = [@]\n    def get(self): self.seen.append(0)\ndef score(x): Api().get()",
+    "class score:\n    n = @\n    def __init__(self): score.n += 1\n    def __call__(self, x): ...",
+    "D = pathlib.Path('/ray/session_@/runtime_resources/working_dir_files/_ray_pkg_@/a')\ndef score(x): D.stat()",
 ]
 _numbers = itertools.count()
 
