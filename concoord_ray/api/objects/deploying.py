@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from packaging.version import InvalidVersion, Version
 
 from concoord_ray.api.class_checks.library_classes import LIBRARY
-from concoord_ray.api.objects.class_encoding import imports_unchanged
 from concoord_ray.api.objects.versions import describe_deployment, read_versions
 from concoord_ray.errors import ConfigurationError, OtherVersion, UpgradeRefused
 from concoord_ray.on_ray.caller.handle import Handle
@@ -71,13 +70,13 @@ def _refuse_other_package(handle: Handle[Any], versions: ObjectVersions, command
 
 
 def _refuse_if_unsure(handle: Handle[Any], command: Upgrade, cls: type) -> None:
-    """Raise OtherVersion if ``migrate`` would run for a class whose source is unchanged."""
-    old, new = handle.concoord_info().about, command.about
-    has_same_source = bool(old.source) and (old.source, old.python) == (new.source, new.python)
-    is_unchanged = has_same_source or imports_unchanged(old, cls)
-    if command.migrate and not command.force and old.class_id != new.class_id and is_unchanged:
+    """Raise OtherVersion if ``migrate`` would run for a class that may differ only in a docstring, or not at all."""
+    if not command.migrate or command.force:
+        return
+    info = handle.concoord_look_up()
+    if info.about.class_id != command.about.class_id and info.methods.keys() == command.methods.keys():
         raise OtherVersion(
-            f"The source of {cls.__name__} is unchanged, and the ensemble's release cannot tell whether migrate would "
+            f"The ensemble's release cannot tell whether the code of {cls.__name__} has changed, so migrate might "
             f"convert its data a second time. Nothing has changed. To update the ensemble, call "
             f"concoord.restart({handle.concoord_connection().plan.name!r})."
         )

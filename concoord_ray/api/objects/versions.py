@@ -8,6 +8,7 @@ A **part** is the object's class, a stored class, or a variable that the code mu
 from __future__ import annotations
 
 import importlib
+import io
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from concoord_ray.api.class_checks.library_classes import LIBRARY, class_to_send
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for, imports_unchanged
 from concoord_ray.errors import OtherVersion, UpgradeRefused
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
+from concoord_ray.on_ray.ray_private.remote_functions import pickle_of_parts
 from concoord_ray.protocol.commands import ListVersions, Upgrade
 from concoord_ray.protocol.deployments import OWN_CLASS, CodePart, Deployment, Fingerprints, HeldClass, ObjectVersions
 from concoord_ray.protocol.reports import decode_upgrade_report
@@ -29,6 +31,7 @@ from concoord_ray.runtime.pickling.class_versions.code_fingerprints import finge
 from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, function_version, version_of
 from concoord_ray.runtime.pickling.class_versions.mutated_variables import fingerprint_of_digest, mutated_variables
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.cloudpickle_private import CopyingUnpickler
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 
 logger = logging.getLogger(__name__)
@@ -138,10 +141,14 @@ def _other_versions(handle: Handle[Any], name: str, cls: type, held: Sequence[He
 
 def _fingerprints_of_pickle(pickled: bytes) -> set[bytes]:
     try:
-        return set(received_fingerprints(ClassTable({}).load(pickled))) if pickled else set()
+        return set(received_fingerprints(ClassTable({}).load(pickled), _copy_of_task)) if pickled else set()
     except Exception:  # Whatever unpickling raises. A class that needs other libraries than ours is another version.
         logger.debug("A version of a class cannot be loaded here.", exc_info=True)
         return set()
+
+
+def _copy_of_task(data: bytes) -> Any:
+    return CopyingUnpickler(io.BytesIO(pickle_of_parts(data))).load()
 
 
 def _find_class(full_name: str) -> type | None:

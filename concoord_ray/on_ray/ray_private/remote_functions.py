@@ -61,7 +61,12 @@ def loads(data: bytes) -> Any:
     if not data.startswith(_PYTHON):
         raise ConfigurationError(f"This task is for Python {data[0]}.{data[1]}. Replace it by concoord.upgrade.")
     pickler: Any = ray.cloudpickle
-    return task_of(*pickler.loads(data[len(_PYTHON) :]))
+    return task_of(*pickler.loads(pickle_of_parts(data)))
+
+
+def pickle_of_parts(data: bytes) -> bytes:
+    """Return the pickle of the function and the options in the result of ``dumps``."""
+    return data[len(_PYTHON) :]
 
 
 def retries_of(method: Any) -> int:

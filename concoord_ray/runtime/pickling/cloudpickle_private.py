@@ -142,6 +142,18 @@ def with_shared_cells(reduction: Any, function: FunctionType) -> Any:
     return make, (code, namespace, name, defaults, function.__closure__), (attributes, slots), *more
 
 
+class CopyingUnpickler(pickle.Unpickler):
+    """Makes new classes. cloudpickle, or Ray's copy of it, would find the originals and overwrite their attributes."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Return a global of the pickle. A function that makes a class ignores the class id."""
+        found = super().find_class(module, name)
+        position = next((at for make, at in CLASS_ID_POSITION.items() if make.__name__ == name), None)
+        if position is None:
+            return found
+        return lambda *arguments: found(*arguments[:position], None, *arguments[position + 1 :])
+
+
 class ConvertingUnpickler(_Unpickler):
     """The pure-Python unpickler, extended so that ``convert`` can replace each instance before anything hashes it."""
 

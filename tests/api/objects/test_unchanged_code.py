@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray.api.objects.versions import has_had_class
+from concoord_ray.on_ray.ray_private import remote_functions
+from concoord_ray.runtime.pickling.ray_types import ray_tasks
 from concoord_ray.testing import LocalEnsemble
 from tests.api.objects.deploying import Release, release_fixture  # noqa: F401
 
@@ -129,6 +132,16 @@ def test_what_pydantic_adds_to_a_model_makes_no_new_version(release: Release, na
     assert concoord.upgrade(till, release(TILL).Till, _fails).concoord_info().version == 1
 
 
+def test_an_earlier_releases_ensemble_repeats_no_migration(release: Release, monkeypatch: pytest.MonkeyPatch) -> None:
+    till = release(TILL).Till.options(name="till").remote()
+    monkeypatch.setattr("concoord_ray.api.objects.deploying.read_versions", lambda *_, **__: None)
+    documented = release(TILL, "def read(self):", 'def read(self):\n        "The total."', "FEE = 1", "FEE = 2")
+    with pytest.raises(concoord.OtherVersion, match=r"concoord\.restart"):
+        concoord.upgrade(till, documented.Till, _fails)
+    extended = release(TILL, "def read(self):", "def reset(self): ...\n    def read(self):")
+    assert concoord.upgrade(till, extended.Till, extended.to_cents).read() == 300
+
+
 @names
 def test_the_methods_of_a_script_count(concoord_local: LocalEnsemble, name: str | None) -> None:
     def run_script(price: int) -> Any:
@@ -138,3 +151,68 @@ def test_the_methods_of_a_script_count(concoord_local: LocalEnsemble, name: str 
 
     till = run_script(1).options(name=name).remote()
     assert concoord.upgrade(till, run_script(2)).price() == 2
+
+
+TRAINER = """
+    import ray, concoord_ray as concoord
+    RATE = 1
+
+    @ray.remote(num_cpus=1)
+    def step(x):
+        print(x * RATE + 5)
+
+    @ray.remote
+    class Worker:
+        def work(self):
+            print(7)
+
+    @concoord.replicated
+    class Trainer:
+        def train(self):
+            self.ref = step.remote(1)
+        def hire(self):
+            self.worker = Worker.options(num_cpus=0).remote()
+"""
+
+
+@pytest.fixture
+def pickled_tasks(concoord_local: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Pickle tasks as on Ray. The local ensemble would only number them."""
+    assert ray_tasks.of_ray is not None
+    with monkeypatch.context() as patch:
+        patch.setattr(ray_tasks, "of_ray", ray_tasks.of_ray._replace(dumps=remote_functions.dumps))
+        yield
+
+
+@pytest.mark.usefixtures("pickled_tasks")
+@names
+@pytest.mark.parametrize("line", ["def train(self):", "def step(x):", "def work(self):"])
+def test_a_docstring_is_no_edit_of_a_class_with_ray_tasks(release: Release, line: str, name: str | None) -> None:
+    trainer = release(TRAINER).Trainer.options(name=name).remote()
+    documented = release(TRAINER, line, f'{line}\n{" " * (8 if "self" in line else 4)}"Do it."').Trainer
+    assert concoord.upgrade(trainer, documented, _fails).concoord_info().version == 1
+
+
+@pytest.mark.usefixtures("pickled_tasks")
+@names
+@pytest.mark.parametrize(
+    "edit", [("+ 5", "+ 6"), ("(7)", "(8)"), ("num_cpus=1", "num_cpus=2"), ("RATE = 1", "RATE = 2")]
+)
+def test_an_edited_ray_task_is_a_new_version(release: Release, edit: tuple[str, str], name: str | None) -> None:
+    trainer = release(TRAINER).Trainer.options(name=name).remote()
+    assert concoord.upgrade(trainer, release(TRAINER, *edit).Trainer).concoord_info().version == 2
+
+
+def test_a_task_that_cannot_be_loaded_counts_as_edited(release: Release) -> None:
+    trainer = release(TRAINER).Trainer.remote()
+    assert concoord.upgrade(trainer, release(TRAINER, "+ 5", "+ 6").Trainer).concoord_info().version == 2
+
+
+@pytest.mark.usefixtures("pickled_tasks")
+def test_comparing_tasks_leaves_the_classes_of_this_process_alone(release: Release) -> None:
+    shop = release(TRAINER, "print(7)", "return RATE")
+    trainer = shop.Trainer.remote()
+    shop.RATE = 2
+    concoord.upgrade(trainer, shop.Trainer)
+    shop.RATE = 3
+    assert shop.Worker.__ray_actor_class__().work() == 3

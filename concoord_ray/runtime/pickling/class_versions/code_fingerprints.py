@@ -37,7 +37,9 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
 )
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import has_schema
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import register_if_by_value
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.safe_repr import type_name
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The attributes that some releases of pydantic give to every model. ``declarations_of`` covers what they say.
 _OF_PYDANTIC = frozenset({"model_fields", "model_computed_fields"})
@@ -50,6 +52,8 @@ _FIELD_OPTIONS = "name", "type", "default", "default_factory", "init", "repr", "
 
 #: A way to read a function: returns the text to hash for its bytecode.
 _Reader = Callable[[CodeType], str]
+#: Returns the function and the options in the bytes of a ``RemoteTask``.
+_TaskLoader = Callable[[bytes], tuple[Any, dict[str, Any]]]
 
 
 def fingerprints_of(code: Any) -> tuple[bytes, ...]:
@@ -57,13 +61,16 @@ def fingerprints_of(code: Any) -> tuple[bytes, ...]:
     return _fingerprints(code, (read_bytecode, _read_source))
 
 
-def received_fingerprints(code: Any) -> tuple[bytes, ...]:
-    """Return the fingerprints of an unpickled class or function, whose files may have been edited since it was sent."""
-    return _fingerprints(code, (read_bytecode, _read_attached_lines))
+def received_fingerprints(code: Any, load_task: _TaskLoader | None = None) -> tuple[bytes, ...]:
+    """Return the fingerprints of an unpickled class or function, whose files may have been edited since it was sent.
+
+    Without ``load_task``, which a replica lacks, Ray tasks count by their pickles, which have paths and line numbers.
+    """
+    return _fingerprints(code, (read_bytecode, _read_attached_lines), load_task)
 
 
-def _fingerprints(code: Any, readers: Iterable[_Reader]) -> tuple[bytes, ...]:
-    return tuple(dict.fromkeys(_WrittenGraph(code, read).id_of(0) for read in readers))
+def _fingerprints(code: Any, readers: Iterable[_Reader], load_task: _TaskLoader | None = None) -> tuple[bytes, ...]:
+    return tuple(dict.fromkeys(_WrittenGraph(code, read, load_task).id_of(0) for read in readers))
 
 
 def is_library_function(function: FunctionType) -> bool:
@@ -80,13 +87,14 @@ def _package_of(function: FunctionType) -> str:
 class _WrittenGraph(CodeGraph):
     """The graph of a version, in which each vertex is hashed as its author wrote it."""
 
-    def __init__(self, root: Any, read: _Reader, *, is_task: bool = False) -> None:
+    def __init__(self, root: Any, read: _Reader, load_task: _TaskLoader | None, *, is_task: bool = False) -> None:
         self._read = read
+        self._load_task = load_task
         super().__init__(root, is_task=is_task, follows_annotations=not is_task)
 
     @override
     def _graph_of_task(self, function: Any) -> CodeGraph:
-        return _WrittenGraph(function, self._read, is_task=True)
+        return _WrittenGraph(function, self._read, self._load_task, is_task=True)
 
     @override
     def _substitute(self, seen: dict[int, Any], value: Any) -> list[Any] | None:
@@ -95,6 +103,11 @@ class _WrittenGraph(CodeGraph):
             return [value.func]
         if type_name(type(value)) == f"{PACKAGE}.runtime.pickling.function_caches.CommandCache":
             return [value.__wrapped__, value.cache_parameters()]
+        if issubclass(type(value), RemoteTask) and self._load_task is not None:
+            # A task that cannot be loaded here, since it needs other modules, counts by its pickle.
+            function, options = call_or_empty(self._load_task, value.code) or (None, None)
+            if type(function) is FunctionType or isinstance(function, type):
+                return [sorted(self._graph_of_task(function).reached_by(0)), options]
         return super()._substitute(seen, value)
 
     @override
