@@ -757,7 +757,7 @@ class Effects(Protocol):
         """Return whether an object belongs to a family with an ``idle_ttl``."""
 
     def settings_changed(self, object_id: int) -> None:
-        """Record that a call has changed a constructor setting, so that a family's ``configure`` does not undo that."""
+        """Record that a call is about to change a setting, so that a family's ``configure`` does not undo that."""
 
     def open_opaque(self, object_id: int, opaque: Any, *, permanently: bool = True) -> Any:
         """Unpickle the value in an ``OpaqueValue``, with the classes of the object.
