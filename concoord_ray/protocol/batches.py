@@ -76,7 +76,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: calls. None defers nothing. The leader decides, so that no object's timers depend on those of other objects.
     horizon_ns: int | None = None
     #: The objects that get a full checksum after this slot, because a replica's reply for them has diverged.
-    examines: tuple[int, ...] = ()
+    checksums: tuple[int, ...] = ()
     #: The reports of objects that diverge between replicas (Rule R26). A fault of the kind ``STATE`` names the
     #: attribute, and any other kind names a method whose replies diverge.
     differences: tuple[FaultRecord, ...] = ()

@@ -82,7 +82,7 @@ def test_a_restore_gets_past_a_check_that_crashes(tmp_path: Path) -> None:
     log = JudgedLog()
     client = log.open()
     client.call(trapper := client.create(Trapper), "keep", tmp_path / "bug")
-    log.decide(examines=(trapper,))
+    log.decide(checksums=(trapper,))
     client.call(trapper, "add")
     (tmp_path / "bug").write_text("exit")
     saved = SavedState("here", values=tuple(log.batches))
@@ -100,7 +100,7 @@ def test_the_keys_of_a_family_are_given_up_together_until_a_later_upgrade() -> N
     key = id_of(log, "all[1]")
 
     def is_checked() -> bool:
-        log.decide(examines=(key,))
+        log.decide(checksums=(key,))
         return any(key in digests.states for digests in log.applied.digests)
 
     assert is_checked()

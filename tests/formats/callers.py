@@ -72,6 +72,7 @@ _RENAMED: dict[str, str] = {
     "OwnDigests": "LocalDigests",
     "KeptRelease": "DeferredRelease",
     "KeptUntil": "RecoveredUntil",
+    "examines:": "checksums:",
 }
 
 

@@ -83,7 +83,7 @@ class AntiEntropy:
         if (
             self._divergent_replies
         ):  # The batch checksums or reports these objects, so stop notifying the leader of them.
-            for object_id in (*batch.examines, *(fault.objects[0] for fault in batch.differences)):
+            for object_id in (*batch.checksums, *(fault.objects[0] for fault in batch.differences)):
                 self._divergent_replies.pop(object_id, None)
 
     def restored(self) -> None:
@@ -173,7 +173,7 @@ class AntiEntropy:
         if self.differences:  # This leader's state is in doubt, so followers must not be compared against it.
             return fields
         if checksum_ids := self._checksums.take(slot, now_s):
-            fields["examines"] = checksum_ids  # The wire name for the objects to checksum.
+            fields["checksums"] = checksum_ids
         is_last_comparison_done = self._comparing_slot < applied_slot
         if may_compare and is_last_comparison_done:
             self._comparing_slot = slot

@@ -64,7 +64,7 @@ class ChecksumSchedule:
             self._paused_until_s = max(self._paused_until_s, self._began_s) + took_s / MAX_TIME_SHARE
 
     def take(self, slot: int, now_s: float) -> tuple[int, ...]:
-        """Return ``Batch.examines`` for the leader's next slot: the id of one object to checksum, or an empty tuple.
+        """Return ``Batch.checksums`` for the leader's next slot: the id of one object to checksum, or an empty tuple.
 
         An object's first checksum takes priority, and does not wait for the pause. Only repeats are rate-limited, since
         replies may diverge harmlessly in every call, as ``list(a_set)`` may.

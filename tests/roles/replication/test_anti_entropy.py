@@ -187,7 +187,7 @@ def test_another_reply_with_the_same_state_gets_an_examination_and_nothing_else(
     client.call(careless, "whoami")
     cluster.run(1.0)
     batches = batches_since(cluster, first)
-    assert {(batch.examines, batch.differences) for batch in batches} == {((), ()), ((careless,), ())}
+    assert {(batch.checksums, batch.differences) for batch in batches} == {((), ()), ((careless,), ())}
     assert not any(
         node.executor.state.checks.other_replies or node.core.anti_entropy.has_work for node in cluster.nodes.values()
     )
@@ -201,7 +201,7 @@ def test_a_lost_report_of_another_reply_is_repeated(monkeypatch: pytest.MonkeyPa
         client.call(careless, "whoami")
         cluster.run(0.5)
     cluster.run(0.1)
-    assert [batch.examines for batch in batches_since(cluster, first) if batch.examines] == [(careless,)]
+    assert [batch.checksums for batch in batches_since(cluster, first) if batch.checksums] == [(careless,)]
 
 
 def test_a_follower_whose_tokens_differ_takes_the_leaders_snapshot() -> None:

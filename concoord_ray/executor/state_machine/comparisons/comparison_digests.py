@@ -2,7 +2,7 @@
 
 - An object whose user code has run is *due* (``comparison_schedule``), and is sampled: a **budget** bounds how many of
   its values are read.
-- An object whose reply has diverged gets a **full checksum** (``Batch.examines``).
+- An object whose reply has diverged gets a **full checksum** (``Batch.checksums``).
 - Every ``digest_interval_slots``, a sample of all objects is taken too. That covers the built-in classes, and other
   parts of a large state.
 - The **variables** of the code that has run are compared too: class attributes, globals and shared caches. A *code* is
@@ -56,7 +56,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     slot = state.next_slot - 1
     is_regular = samples_all or batch.compares  # Otherwise the slot has only full checksums.
     due = state.comparisons.take_due() if is_regular else []
-    state.comparisons.exempt(batch.examines)  # These get a full checksum now, so they need no sample later.
+    state.comparisons.exempt(batch.checksums)  # These get a full checksum now, so they need no sample later.
     sampled_ids = []
     if samples_all:
         sampled_ids = [info.object_id for info, _ in state.objects.instances(slot, _SAMPLED_OBJECTS)]
@@ -64,12 +64,12 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     budgets = _share_budgets(due, sampled_ids)
     with_variables = _choose_one_per_code(state.objects, due)
     digester = _Digester(slot)
-    for object_id in sorted({*budgets, *with_variables, *batch.examines}):
+    for object_id in sorted({*budgets, *with_variables, *batch.checksums}):
         record = state.objects.find_usable(object_id)
         if record is None:
             continue
         check = partial(state.given_up_checks.run, object_id)  # This skips an object whose check has crashed or hung.
-        if object_id in batch.examines:
+        if object_id in batch.checksums:
             check(digester.checksum, record)
             continue
         if object_id in budgets:

@@ -246,11 +246,11 @@ def test_only_another_reply_with_another_state_is_a_contradiction(
 def test_an_examination_finds_what_a_sample_misses(log: Log, client: Client, make: Any) -> None:
     worker = client.create(Worker)
     log.machines[0].objects[worker].instance.lock = make(-1)
-    for odd, examines, is_found in ((-1, (worker,), False), (-2, (), False), (-2, (worker,), True)):
+    for odd, checksums, is_found in ((-1, (worker,), False), (-2, (), False), (-2, (worker,), True)):
         log.machines[1].objects[worker].instance.lock = make(odd)
         for machine in log.machines:
             machine.state.comparisons.uncompared[worker] = None
-        assert compared(log, examines=examines) == [[worker]] * 2
+        assert compared(log, checksums=checksums) == [[worker]] * 2
         assert bool(log.machines[1].state.checks.other_states) is is_found
 
 
