@@ -115,8 +115,8 @@ class RequestHandler:
             until_s = time.monotonic() + _JOB_S if len(job.values) > 1 else math.inf
             for value in job.values:
                 batch = decode_batch(value)
-                if batch.turn:  # The repeated timers that fire in this slot: a time slice.
-                    self._run_time_slice(batch, len(batch.turn), job)
+                if batch.time_slice:  # The repeated timers that fire in this slot: a time slice.
+                    self._run_time_slice(batch, len(batch.time_slice), job)
                 elif len(batch.entries) > 1 and _is_outbox_batch(batch):  # Object-to-object calls, or their replies.
                     started_s = time.monotonic()
                     machine.apply_batch(state.next_slot, batch, job.fault_records)

@@ -82,7 +82,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     differences: tuple[FaultRecord, ...] = ()
     #: This slot's time slice (Rule R28): each object id fires that object's earliest repeated timer. With None, all due
     #: timers fire, as in a local ensemble, whose time stands still meanwhile. An unstamped batch has no time slice.
-    turn: tuple[int, ...] | None = None
+    time_slice: tuple[int, ...] | None = None
 
 
 #: The value that fills a gap in the log.

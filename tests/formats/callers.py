@@ -73,6 +73,7 @@ _RENAMED: dict[str, str] = {
     "KeptRelease": "DeferredRelease",
     "KeptUntil": "RecoveredUntil",
     "examines:": "checksums:",
+    "turn:": "time_slice:",
 }
 
 

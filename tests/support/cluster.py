@@ -64,7 +64,7 @@ class Node:
             so_far = self.executor.outbox.applied
             n_earlier_replies = len(so_far.replies)
             self.executor.apply(slot, value)
-            if turn := decode_outline(value).turn:
+            if turn := decode_outline(value).time_slice:
                 n_answers = len(so_far.replies) - n_earlier_replies
                 so_far.events.append(SliceExecuted(len(turn), len(turn) * self.timer_ns, n_answers))
         self._undone = []

@@ -323,7 +323,7 @@ class Batcher:
             entropy=self._entropy(ENTROPY_BYTES),
             digests=digests.take() if has_digests else (),
             horizon_ns=horizon_ns,
-            turn=time_slice,  # The wire name for the objects whose repeated timers fire.
+            time_slice=time_slice,
             **fields,
         )
         self._raised_from_slot = applied_slot

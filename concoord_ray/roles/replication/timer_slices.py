@@ -55,7 +55,7 @@ class TimerSlices:
         self._applied_slot = applied_slot
 
     def take(self, slot: int, now_ns: int) -> tuple[int, ...]:
-        """Start a slice in ``slot``, and return its ``Batch.turn``: the ids of the objects whose timers fire."""
+        """Start a slice in ``slot``, and return its ``Batch.time_slice``: the ids of the objects whose timers fire."""
         self._slot = slot
         self._began_ns = now_ns
         return tuple(object_id for deadline_ns, object_id in self.candidates if deadline_ns <= now_ns)[: self._size]

@@ -92,7 +92,7 @@ def test_objects_that_poll_share_a_fifth_of_the_time_in_short_turns_however_many
     assert 120 <= sum(counts) <= 200
     assert max(counts) - min(counts) <= 2
     values = filter(None, map(learner.value_of, range(first_slot, learner.next_slot)))
-    assert max(len(decode_batch(value).turn or ()) for value in values) == 2
+    assert max(len(decode_batch(value).time_slice or ()) for value in values) == 2
 
 
 def test_timeouts_and_rare_timers_are_on_time_beside_pollers(client: Client) -> None:
@@ -153,7 +153,7 @@ def test_the_status_names_the_objects_that_poll_until_they_stop(client: Client) 
 
 def pass_time(log: RestoredLog, seconds: float, *turn: int) -> Any:
     log.time_ns += round(seconds * 1e9)
-    return log.decide(turn=turn)
+    return log.decide(time_slice=turn)
 
 
 def test_a_timer_does_not_overtake_an_earlier_one_of_its_object_that_waits_for_a_turn() -> None:
