@@ -78,7 +78,7 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
 
     #: Whether a caller has been warned that its release came too late.
     _has_warned = False
-    #: Whether it was created with 0, and never resized. Snapshots of 0.8.0 lack this, and continue to track holders.
+    #: Whether it was created with 0, and never resized. A semaphore saved without this still tracks holders.
     _counts_signals = False
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:
@@ -330,7 +330,7 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
     @property
     @override
     def _GETS_ITEMS_BACK(self) -> bool:  # type: ignore[override]
-        """Whether cancelling an ``acquire`` can return a signal. The second test covers a family saved by 0.8.0."""
+        """Whether cancelling an ``acquire`` can return a signal. The second test covers a family without the flag."""
         return self._counts_signals or not (self._value or self._holdings.total)
 
     @override
