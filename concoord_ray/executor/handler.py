@@ -115,7 +115,7 @@ class RequestHandler:
             until_s = time.monotonic() + _JOB_S if len(job.values) > 1 else math.inf
             for value in job.values:
                 batch = decode_batch(value)
-                if batch.time_slice:  # The repeated timers that fire in this slot: a time slice.
+                if batch.time_slice:  # The repeated timers that fire in this slot.
                     self._run_time_slice(batch, len(batch.time_slice), job)
                 elif len(batch.entries) > 1 and _is_outbox_batch(batch):  # Object-to-object calls, or their replies.
                     started_s = time.monotonic()

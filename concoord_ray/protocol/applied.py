@@ -74,7 +74,7 @@ class DeadlineBurst(_SlotEvent, frozen=True):
 
 
 class SliceWanted(_SlotEvent, frozen=True):
-    """Standing: there are repeated timers, which fire only in a time slice that the leader grants (``Batch.time_slice``)."""
+    """Standing: there are repeated timers, which fire only in a ``Batch.time_slice`` that the leader grants."""
 
     #: The deadline and object id of the timers that should fire next, the most urgent first.
     offers: tuple[tuple[int, int], ...]
