@@ -228,12 +228,13 @@ class RefLimit:
 
     def _wait_below(self, limit: int, deadline_s: float, may_block: Callable[[], bool]) -> bool:
         """Wait as long as the number of refs falls. Ordinary calls may have taken it far beyond the limit."""
-        fewest = math.inf
+        fewest = len(self._refs)
+        timeout = self._new_timeout()
         sleeper = Sleeper()
         while (count := len(self._refs)) >= limit:
             if count < fewest:
                 fewest = count
-                timeout = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over)
+                timeout = self._new_timeout()
             if count >= self._stuck_at or not may_block() or time.monotonic() > deadline_s:
                 return False
             if timeout.is_over():
@@ -242,3 +243,6 @@ class RefLimit:
             sleeper.sleep(_POLL_S)
         self._stuck_at = math.inf
         return True
+
+    def _new_timeout(self) -> PausingTimeout:
+        return PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over)
