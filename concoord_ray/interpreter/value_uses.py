@@ -95,6 +95,13 @@ def dropped_change(code: CodeType, offset: int) -> tuple[str, Mutation] | None:
     return origin, change
 
 
+def is_statement(code: CodeType, offset: int, function: str) -> bool:
+    """Return whether the instruction at ``offset`` calls ``function`` as a statement, which ignores the result."""
+    read = _read(code)
+    position = read.position_of(offset)
+    return not read.is_used(position) and read.origin_of(position) == function
+
+
 def is_read_to_end(code: CodeType, offset: int, *, is_operator: bool) -> bool:
     """Return whether the iterator that the instruction at ``offset`` gets is certainly read to its end.
 

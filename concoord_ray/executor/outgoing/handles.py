@@ -15,6 +15,7 @@ Snapshots contain suspended coroutines of this module, which continue to use the
 
 from __future__ import annotations
 
+import sys
 import zlib
 from collections.abc import Awaitable, Coroutine
 from dataclasses import astuple, dataclass, field, replace
@@ -32,6 +33,7 @@ from concoord_ray.executor.outgoing.mailbox import Acquire, CallRef, Mailbox
 from concoord_ray.executor.outgoing.outbox import calling_line
 from concoord_ray.executor.outgoing.refs import Ref
 from concoord_ray.inputs.durations import Duration
+from concoord_ray.interpreter.value_uses import is_statement
 from concoord_ray.protocol.callers import NO_JOB, BlockId, CallSite
 from concoord_ray.protocol.commands import FURTHER_REF, BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, keyed_name, text_of_key
@@ -349,6 +351,8 @@ class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the
         """Make the call, and return its ref."""
         caller = _running_caller(is_blocked=False, has_timeout=self.timeout_s is not None)
         ref = self.send(caller, args, kwargs, is_direct=False)
+        if ref.is_acquire and is_statement((frame := sys._getframe(1)).f_code, frame.f_lasti, "remote"):
+            caller.mailbox.keep_if_unread(ref)  # ``queue.get.remote()`` alone discards an item, as on an actor.
         if self.key is None:  # With a key, cancellation does not propagate: the caller's retry needs this result.
             ref.starter = current().effects.tasks_of(caller.mailbox.object_id).running_starter()
         return ref

@@ -443,6 +443,11 @@ class Mailbox(AlwaysPicklable):
             self.undoable = self.undoable or {}
             self.undoable[ref.seq] = None
 
+    def keep_if_unread(self, ref: CallRef) -> None:
+        """Let an acquire keep its effect although its ref is dropped."""
+        if self.undoable:
+            self.undoable.pop(ref.seq, None)
+
     def claim(self, ref: CallRef) -> None:
         """Close an unclaimed call. The next ``Deliver`` for it acknowledges its reply, which makes its grant final."""
         self._close(self.calls[ref.seq])

@@ -51,6 +51,15 @@ class Worker:
         queue.get_nowait.remote()
         queue.get.remote(block=False)
 
+    def replace_oldest(self, queue, item):
+        queue.get.remote()
+        queue.put.remote(item)
+
+    async def replace_oldest_later(self, queue, item):
+        await asyncio.sleep(1)
+        queue.get.options(timeout=60).remote(timeout=5)
+        await queue.put.remote(item)
+
     def lock_unawaited(self, lock):
         lock.acquire.remote()
 
@@ -142,6 +151,14 @@ def test_calls_that_are_made_for_their_effect_keep_it(ensemble):
     worker.lock_unawaited(lock)
     ensemble.advance(1)
     assert (queue.qsize(), lock.locked()) == (1, True)
+
+
+@pytest.mark.parametrize("method", ["replace_oldest", "replace_oldest_later"])
+def test_a_get_that_is_a_statement_of_its_own_discards_an_item(ensemble, method):
+    (queue,), worker = queues_with([1, 2]), Worker.remote()
+    getattr(worker, method)(queue, 3)
+    ensemble.advance(1)
+    assert queue.get_many(5) == [2, 3]
 
 
 def test_an_unreadable_item_goes_back(ensemble):
