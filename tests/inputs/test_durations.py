@@ -14,6 +14,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.config import Config
+from concoord_ray.executor.outgoing.call_arguments import with_seconds
 from concoord_ray.inputs.durations import parse_seconds
 from concoord_ray.on_ray.cluster.records.settings import config_of
 from concoord_ray.protocol.batches import OLDEST_RULES_VERSION, Batch
@@ -129,3 +130,15 @@ def test_the_slots_of_rc4_keep_their_rules(monkeypatch: pytest.MonkeyPatch) -> N
         assert str(jobs.fails("ann", "put", "a", delay)) == f"delay={delay}: give a number of seconds from 0 to 1e+09"
     large = list(range(1000))
     assert str(jobs.fails("ann", "put", "a", large)) == f"delay={large}: give a number of seconds"
+
+
+def test_a_caller_sends_seconds_which_an_older_ensemble_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.runtime.given_values.INPUT_RULES_VERSION", math.inf)
+    with concoord.testing.local():
+        items = concoord.Map.remote({"a": 1}, MINUTE)
+        items.set("b", MINUTE, MINUTE)
+        assert items.put("b", 2, ttl=MINUTE) == MINUTE
+        assert not concoord.Event.remote().wait(MOMENT)
+        with concoord.Lock.remote().holding(timeout=MOMENT, ttl=MINUTE):
+            pass
+    assert with_seconds("Map", "unknown", (MINUTE,), {}) == ((MINUTE,), {})

@@ -40,7 +40,7 @@ from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.pending_call import RELEASES
 from concoord_ray.errors import ConfigurationError, ObjectExists
-from concoord_ray.executor.outgoing.call_arguments import sent_arguments
+from concoord_ray.executor.outgoing.call_arguments import sent_arguments, with_seconds
 from concoord_ray.inputs.durations import as_seconds
 from concoord_ray.inputs.quoting import quoted
 from concoord_ray.interpreter.time_zones import local_zone
@@ -332,6 +332,8 @@ class ReplicatedClass(Generic[P, H_co]):
         if len(ensembles) > 1 and not is_family:
             raise ConfigurationError("Only a family spreads over several ensembles: write keyed(...), or name one.")
         described = encode_for_ensemble(self._cls)
+        if is_builtin(self._cls):
+            args, kwargs = with_seconds(self._cls.__name__, "__init__", args, kwargs)
         used: list[Any] = []  # Receives the handles and ObjectRefs among the arguments.
         # Arguments that the class only stores, like a queue's items, become opaque bytes that replicas never unpickle.
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)

@@ -28,7 +28,7 @@ from concoord_ray.client.current_grant import origin_of
 from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
-from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
+from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments, with_seconds
 from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
@@ -76,6 +76,8 @@ class _ProxiedObject(NamedTuple):
         used: list[Reference] = []
         flags = self.info.methods.get(method, 0)
         stored = self.info.about.stores.get(method, ())
+        if not self.info.about.help:  # Only a user's class sends its help.
+            args, kwargs = with_seconds(self.info.class_name, method, args, kwargs)
         encoded = sent_arguments(flags, stored, args, kwargs, used)
         if used:
             check_ensemble(used, self.connection.client.boot.name)

@@ -9,11 +9,14 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from inspect import Parameter, Signature
 from typing import Any
 
 from concoord_ray.errors import IdempotencyError
+from concoord_ray.inputs.durations import as_seconds
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, MethodFlag, ObjectInfo, StoredParameter
+from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.runtime.accepted_calls import key_refusal
 from concoord_ray.runtime.given_values import shown
@@ -50,6 +53,26 @@ def sent_arguments(
         args = tuple(map(receipt_of, args))
         kwargs = {name: receipt_of(value) for name, value in kwargs.items()}
     return encode_arguments(args, kwargs, used, objects)
+
+
+def with_seconds(
+    builtin: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments for a method of a built-in class, with each duration in seconds, as every release takes it.
+
+    A ``timedelta`` that is no duration of the call, such as a queue's item, stays as it is.
+    """
+    given = (*args, *kwargs.values())
+    if PLAIN_TYPES.issuperset(map(type, given)) or not any(issubclass(type(value), timedelta) for value in given):
+        return args, kwargs
+    signature = _signature(None, builtin, "__init__" if method == CONFIGURE else method)
+    parameters = [] if signature is None else signature.parameters.values()
+    durations = {p.name for p in parameters if str(p.annotation).startswith("Duration")}
+    positions = {i for i, p in enumerate(parameters) if p.name in durations and p.kind is not p.KEYWORD_ONLY}
+    return (
+        tuple(as_seconds(value) if i in positions else value for i, value in enumerate(args)),
+        {name: as_seconds(value) if name in durations else value for name, value in kwargs.items()},
+    )
 
 
 def check_key(key: Any, method: str, flags: int) -> None:

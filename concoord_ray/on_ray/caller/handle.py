@@ -52,7 +52,7 @@ from concoord_ray.client.pending_call import (
 from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject
-from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
+from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments, with_seconds
 from concoord_ray.inputs.durations import Duration
 from concoord_ray.on_ray.caller.actor_compatibility import (
     HANDLE_ATTRIBUTES,
@@ -175,6 +175,7 @@ class Method(Generic[P, R]):
 
     __slots__ = (
         "_addition",
+        "_builtin",
         "_family_keys",
         "_flags",
         "_handle",
@@ -198,6 +199,7 @@ class Method(Generic[P, R]):
         self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.key_text),) if info.key_text else ()
         self._name = name
         self._flags = flags
+        self._builtin = "" if info.about.help else info.class_name  # Only a user's class sends its help.
         self._has_checks = name == CONFIGURE or EXPECTED_CLASS in info.given
         self._stored = info.about.stores.get(name, ())  # The parameters that replicas store without unpickling them.
         self._is_logged_read = needs_log(flags)  # A read that may change a value.
@@ -508,6 +510,8 @@ class Method(Generic[P, R]):
         if IN_TASK in owner and not self._is_readonly:  # Any grant must be released when this Ray task ends.
             client.tracker.tasks.watch_caller(owner)
         used = [] if used is None else used
+        if self._builtin and (args or kwargs):
+            args, kwargs = with_seconds(self._builtin, self._name, args, kwargs)
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
         needed_keys = self._family_keys  # The keys whose objects the replicas must find or create for this call.
