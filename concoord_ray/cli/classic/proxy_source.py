@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from inspect import Parameter
 from typing import Any
 
+from concoord_ray.inputs.durations import Duration
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import getter_of
@@ -160,6 +161,7 @@ class _ProxyMethod:
         # Without ``self``. None makes the proxy accept any arguments: ``leaves`` needs no particular signature.
         self._signature = None if name == "__exit__" else callers_signature(cls, name)
         annotations = annotations_of(inspect.unwrap(method)) if callable(method) else {}
+        self._globals = getattr(inspect.unwrap(method), "__globals__", {}) if callable(method) else {}
         #: The annotations as source code, by parameter name.
         self._annotations = {
             parameter: annotation.strip("'\"") if isinstance(annotation, str) else inspect.formatannotation(annotation)
@@ -176,12 +178,19 @@ class _ProxyMethod:
     def annotation(self, of: str) -> str:
         """Return the annotation in the proxy for the parameter ``of``, or for the result if ``of`` is "return"."""
         written = self._annotations.get(of, "")
+        plain_types = _PLAIN_TYPES
+        if "Duration" in written and self._globals.get("Duration") is Duration:
+            written = re.sub(r"\bDuration\b", "float | timedelta", written)
+            plain_types |= {"timedelta"}
         words = set(re.findall(r"\w+", written))
-        if words and words <= _PLAIN_TYPES and re.fullmatch(r"[\w\[\]|,. ]+", written):
+        if words and words <= plain_types and re.fullmatch(r"[\w\[\]|,. ]+", written):
             with contextlib.suppress(SyntaxError):  # A string annotation may not be valid Python.
                 written = ast.unparse(ast.parse(written, mode="eval"))
-                return re.sub(r"\w+", lambda word: self._names.use("builtins", word[0]), written)
+                return re.sub(r"\w+", lambda word: self._imported_type(word[0]), written)
         return self._names.use("typing", "Any")
+
+    def _imported_type(self, name: str) -> str:
+        return self._names.use("datetime" if name == "timedelta" else "builtins", name)
 
     def returns_self(self) -> bool:
         """Return whether the method's return annotation is ``Self`` or the name of its class."""

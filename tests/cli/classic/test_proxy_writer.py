@@ -412,3 +412,9 @@ def test_mypy_checks_calls_of_proxies(folder: Path) -> None:
 def test_literal_writes_values_as_formatters_do(value: Any, code: str | None) -> None:
     assert literal(value) == code
     assert code is None or eval(code) == value
+
+
+def test_a_duration_keeps_its_type_in_a_proxy() -> None:
+    source = proxy_source(objects.Event, "concoord_ray.Event")
+    assert "timeout: float | timedelta | None = None" in source
+    assert "from datetime import timedelta" in source
