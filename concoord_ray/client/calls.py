@@ -21,6 +21,7 @@ from concoord_ray import errors
 from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.client.unreadable_items import give_back
 from concoord_ray.errors import ConcoordError
+from concoord_ray.inputs.quoting import shortened
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     PLAIN,
@@ -87,7 +88,7 @@ def error_of(outcome: Outcome, payload: bytes, new_handle: MakeHandle) -> BaseEx
         return error
     refusal = decode_refusal(payload)
     kind = errors.error_called(refusal.error)
-    return ray_equivalents.get(kind, kind)(refusal.message)
+    return ray_equivalents.get(kind, kind)(shortened(refusal.message))
 
 
 def is_result(call_outcome: CallOutcome | None) -> bool:
@@ -176,7 +177,11 @@ class EncodedError(Encoded, Exception):
         from concoord_ray.runtime.pickling.values.exceptions import error_text  # noqa: PLC0415
 
         payload = self._result.payload
-        return error_text(payload) if self._result.outcome == Outcome.RAISED else decode_refusal(payload).message
+        return (
+            error_text(payload)
+            if self._result.outcome == Outcome.RAISED
+            else shortened(decode_refusal(payload).message)
+        )
 
 
 #: Set in a process that only relays the values of refs. Its result substitutes for the decoded value.

@@ -44,3 +44,9 @@ def test_errors_shorten_a_large_value(concoord_local: object) -> None:
 def test_a_refused_address_shows_no_password() -> None:
     with pytest.raises(concoord.ConfigurationError, match=r"address https://\*+@head:8265 is for jobs"):
         find_cluster("https://ann:hunter2@head:8265")
+
+
+def test_a_refusal_is_short_whatever_it_quotes(concoord_local: object) -> None:
+    with pytest.raises(concoord.NoSuchObject, match=r"No object is called 'xx.*lists those that exist") as caught:
+        concoord.get("x" * 1_000_000)
+    assert len(str(caught.value)) < 1000
