@@ -15,6 +15,9 @@ def trimmed(text: str) -> str:
 def check_no_carriage_return(text: str, subject: str) -> None:
     """Raise ConfigurationError if a name, or the key in ``NAME[KEY]``, ends in a carriage return."""
     if text.rstrip("]'\"").endswith("\r"):
-        raise ConfigurationError(
-            f"{subject} ends in a carriage return, as a line of a file from Windows does. Remove it, as with dos2unix."
-        )
+        raise ConfigurationError(ends_in_carriage_return(subject))
+
+
+def ends_in_carriage_return(subject: str) -> str:
+    """Return the message that refuses a text for its last character."""
+    return f"{subject} ends in a carriage return, as a line of a file from Windows does. Remove it, as with dos2unix."

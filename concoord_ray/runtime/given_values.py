@@ -12,14 +12,14 @@ from concoord_ray.inputs.quoting import quoted
 from concoord_ray.runtime.context import executing
 
 #: From this version on a duration may be a ``timedelta``, a delay may be negative, the ``ttl`` of an item has the same
-#: limit as that of a grant, and errors shorten the values that they quote.
-_INPUT_RULES_VERSION = 14
+#: limit as that of a grant, no new name ends in a carriage return, and errors shorten the values that they quote.
+INPUT_RULES_VERSION = 14
 
 
 def has_input_rules() -> bool:
-    """Return whether the rules of ``_INPUT_RULES_VERSION`` apply. They always do outside of a replicated method."""
+    """Return whether the rules of ``INPUT_RULES_VERSION`` apply. They always do outside of a replicated method."""
     call = executing()
-    return call is None or call.effects.rules_version >= _INPUT_RULES_VERSION
+    return call is None or call.effects.rules_version >= INPUT_RULES_VERSION
 
 
 def seconds_in(duration: object) -> Any:

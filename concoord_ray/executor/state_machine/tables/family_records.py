@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.inputs.quoting import quoted
+from concoord_ray.inputs.text import ends_in_carriage_return
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.tags import PACKAGE, stored
@@ -183,8 +184,10 @@ class KeyTemplate:
             if template.new is not None:
                 self.earlier[key_text] = template
 
-    def refusal_of_key(self, family_name: str | None, key_text: str) -> TypeError | None:
-        """Return the error for a key of the other type, since 42 and "42" would be two objects for one thing."""
+    def refusal_of_key(self, family_name: str | None, key_text: str) -> TypeError | ValueError | None:
+        """Return the error for a key that would be a second object for one thing, as "42" is beside 42."""
+        if self.key_type is not None and key_text.endswith("\r'"):
+            return ValueError(ends_in_carriage_return(f"The key {quoted(key_of(key_text))}"))
         if not self.key_type or self.key_type == _type_of_key(key_text):
             return None
         key = key_of(key_text)
