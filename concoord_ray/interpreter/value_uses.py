@@ -39,6 +39,7 @@ _WRAPPING = frozenset({"chain", "enumerate", "filter", "iter", "map"})
 _SKIPPED = frozenset({"EXTENDED_ARG", "KW_NAMES", "NOP", "NOT_TAKEN", "PRECALL", "RESUME"})
 _CALLS = frozenset({"CALL", "CALL_FUNCTION", "CALL_FUNCTION_EX", "CALL_FUNCTION_KW", "CALL_KW", "CALL_METHOD"})
 _ALWAYS_JUMPING = frozenset({"JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT", "JUMP_FORWARD"})
+_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _LEAVING = frozenset({"RAISE_VARARGS", "RERAISE", "RETURN_CONST", "RETURN_VALUE"})
 _UNPACKING = frozenset({"CALL_FUNCTION_EX", "LIST_EXTEND", "SET_UPDATE", "UNPACK_EX", "UNPACK_SEQUENCE"})
 _ATTRIBUTE_LOADS = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
@@ -253,6 +254,8 @@ class _Bytecode:
             return not self._can_leave_loop(position + 1)
         if reader.opname in _UNPACKING or reader.opname == "LOAD_FAST_AND_CLEAR":  # The latter begins a comprehension.
             return True
+        if reader.opname.startswith(("STORE_FAST", "STORE_NAME")):
+            return self._is_exhausted_by_name(position + 1)
         depth = 0
         for at, after in self._walk(position, depth):
             if _takes_value(self.steps[at], depth, after):
@@ -261,6 +264,18 @@ class _Bytecode:
                     return self.exhausts(at)
                 return name in _EXHAUSTING or name in ("<dictcomp>", "<listcomp>", "<setcomp>")
             depth = after
+        return False
+
+    def _is_exhausted_by_name(self, store: int) -> bool:
+        """Return whether the code after an assignment, before any branch, reads the variable's iterable to its end."""
+        name = _names_in(self.steps[store])[0]
+        for position, step in enumerate(self.steps[store:], store):
+            names = _names_in(step)[position == store :]
+            if name in names:
+                is_on_top = "LOAD" in step.opname and names.index(name) == len(names) - 1
+                return is_on_top and self.exhausts(position)
+            if step.opcode in _JUMPS or step.opname in _LEAVING or step.opname.startswith("YIELD"):
+                break
         return False
 
     def _comprehension_before(self, call: int) -> str:
@@ -281,7 +296,7 @@ class _Bytecode:
                 return True
             if position not in seen:
                 seen.add(position)
-                if step.opcode in (*dis.hasjrel, *dis.hasjabs):
+                if step.opcode in _JUMPS:
                     pending.append(self.position_of(step.argval))
                 if step.opname not in _ALWAYS_JUMPING:
                     pending.append(position + 1)
@@ -313,6 +328,13 @@ def _takes_value(step: dis.Instruction, depth: int, after: int) -> bool:
     reach = step.argval if step.opname in ("COPY", "SWAP", "ROT_N") else _REACH.get(step.opname, 0)
     pushes_nothing = step.opname.startswith(("POP_", "JUMP_IF_"))
     return reach > depth or after < (0 if pushes_nothing else 1)
+
+
+def _names_in(step: dis.Instruction) -> tuple[str, ...]:
+    """Return the variables that an instruction loads, assigns or deletes, in that instruction's order."""
+    if "_FAST" not in step.opname and not step.opname.endswith("_NAME"):
+        return ()
+    return (step.argval,) if type(step.argval) is str else step.argval
 
 
 def _pushes_two(load: dis.Instruction) -> bool:

@@ -83,11 +83,19 @@ x = sum(item for item in drain())
 for item in drain(): other(item) if item else other()
 for n, item in enumerate(drain()): other(item)
 x = list(m)
+g = drain(); x = list(g)
+g = drain()\\nother(1)\\nfor item in g: other(item)
+g = drain(); x = [item for item in g]
+g = iter(m); other.extend(g)
 for item in m: other(item)
 """
 NOT_TO_END = """
 x = next(drain())
 x = drain()
+g = drain(); x = next(g)
+g = drain(); g = k; x = list(g)
+g = drain()\\nif not k: x = list(g)
+g = drain()\\nfor item in g: break
 x = any(item for item in drain())
 x = list(zip(k, drain()))
 for item in drain(): break
