@@ -47,6 +47,14 @@ def copy_of(value: Any) -> Any:
     return copy.deepcopy(value) if call is None else call.effects.copy(call.object_id, value)
 
 
+def deferred_copy_of(value: Any) -> Callable[[], Any]:
+    """Return a function that returns ``copy_of`` a value as it is now. Most of the work is done in that call."""
+    if (data := builtin_pickle(value)) is not None:
+        return partial(pickle.loads, data)
+    copied = copy_of(value)
+    return lambda: copied
+
+
 def altered(value: Any, function: Callable[[Any], Any]) -> Any:
     """Return ``function`` of a copy of a value. Raises TypeError if it changes the copy instead of returning it."""
     argument = copy_of(value)

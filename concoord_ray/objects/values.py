@@ -22,7 +22,7 @@ from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, item_ttl_s
 from concoord_ray.objects.bases import Builtin, BuiltinContainer
 from concoord_ray.objects.equality import check_keys, comparable
-from concoord_ray.objects.lent_values import ABSENT, LendsValues, altered, copy_of, is_guarded
+from concoord_ray.objects.lent_values import ABSENT, LendsValues, altered, deferred_copy_of, is_guarded
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
@@ -193,15 +193,17 @@ class AtomicReference(LendsValues[None, V]):
         """
         if not is_guarded():
             return self._apply_unguarded(function)
-        before = copy_of(opened(self._value))
+        get_before = deferred_copy_of(opened(self._value))
         try:
             result = function(opened(self._value))
         except BaseException:
+            before = get_before()
             if self._history is not None:
                 self._history.replace_value(self._value, before)
             self._value = before
             raise
-        self._record_if_changed(None, before)
+        if self._history is not None:
+            self._record_if_changed(None, get_before())
         return result
 
     def _alter(self, function: Callable[[V], V]) -> V:
