@@ -29,7 +29,7 @@ from concoord_ray.protocol.commands import (
     any_has,
 )
 from concoord_ray.runtime.class_members import find_definition
-from concoord_ray.runtime.pickling.changed_arguments import Node, deliver_changes, nodes_of
+from concoord_ray.runtime.pickling.changed_arguments import ArgumentsBefore, deliver_changes
 from concoord_ray.runtime.pickling.references import proxy_of
 
 _ARITHMETIC = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
@@ -178,8 +178,8 @@ def _method_for(proxy_object: _ObjectProxy, name: str) -> Callable[..., Any]:
 
 def _prepare(
     proxy_object: _ObjectProxy, name: str, args: Any, kwargs: dict[str, Any]
-) -> tuple[Any, Any, dict[str, Any], list[Node]]:
-    """Return the ``Method``, the arguments and their nodes, for a call of the object's attribute ``name``."""
+) -> tuple[Any, Any, dict[str, Any], ArgumentsBefore]:
+    """Return the ``Method``, the arguments and a record of them, for a call of the object's attribute ``name``."""
     args = tuple(map(_sendable, args))
     kwargs = {keyword: _sendable(argument) for keyword, argument in kwargs.items()}
     handle = proxy_object._concoord_handle
@@ -188,8 +188,8 @@ def _prepare(
     else:
         method = _method_for(proxy_object, PROXY_CALL)
         args = (name, *args)
-    nodes = nodes_of(args, kwargs, hashes_leaves=False)
-    return handle.concoord_returning_arguments(method) if nodes else method, args, kwargs, nodes
+    before = ArgumentsBefore(args, kwargs, hashes_leaves=False)
+    return handle.concoord_returning_arguments(method) if before.can_change else method, args, kwargs, before
 
 
 def _sendable(argument: Any) -> Any:
@@ -217,18 +217,18 @@ def _as_self(proxy_object: _ObjectProxy) -> Iterator[None]:
 def _call(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     if name != "__iter__":
         _refuse_partial_drain(proxy_object, name)
-    method, args, kwargs, nodes = _prepare(proxy_object, name, args, kwargs)
+    method, args, kwargs, before = _prepare(proxy_object, name, args, kwargs)
     with _as_self(proxy_object):
-        result = deliver_changes(method(*args, **kwargs), nodes, name)
+        result = deliver_changes(method(*args, **kwargs), before, name)
     if type(result) not in PLAIN_TYPES:
         refuse_lost_change(result, name)
     return _restore_sentinel(result, args, kwargs)
 
 
 async def _call_async(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    method, args, kwargs, nodes = _prepare(proxy_object, name, args, kwargs)
+    method, args, kwargs, before = _prepare(proxy_object, name, args, kwargs)
     with _as_self(proxy_object):
-        result = deliver_changes(await method.aio(*args, **kwargs), nodes, name)
+        result = deliver_changes(await method.aio(*args, **kwargs), before, name)
     if type(result) not in PLAIN_TYPES:
         refuse_lost_change(result, AWAITED)
     return _restore_sentinel(result, args, kwargs)

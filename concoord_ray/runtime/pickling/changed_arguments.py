@@ -6,13 +6,16 @@ position or a name. A node's parent and step lead to the same node on both sides
 
 If the method has changed a node, the replica sends all nodes with the result, in one pickle. The caller then gives each
 changed node the new parts, in place, and uses its own node wherever a part is the copy of one. So the caller's other
-references into the arguments stay valid, as after a local call.
+references into the arguments stay valid, as after a local call. If the caller has meanwhile changed that node too, as
+another task may, the two changes are merged, or the call raises.
 
 A suspended async method keeps its nodes in snapshots, so they are plain tuples.
 """
 
 from __future__ import annotations
 
+import io
+import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator, MutableMapping, MutableSequence, MutableSet
 from itertools import chain
@@ -23,8 +26,9 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.class_members import user_defined_hash
 from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, reader_of
-from concoord_ray.runtime.pickling.value_changes import contents_hash, is_shared
+from concoord_ray.runtime.pickling.value_changes import contents_hash, has_changed, is_shared
 from concoord_ray.runtime.pickling.value_parts import is_iterator
+from concoord_ray.runtime.pickling.values.values import builtin_pickle, builtin_pickle_and_memo
 from concoord_ray.runtime.safe_repr import identity
 
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
@@ -44,16 +48,60 @@ class ChangedArguments(NamedTuple):
     result: Any
     #: The parent, step and value of each node.
     nodes: list[tuple[int, Step, Any]]
-    #: The index of each changed node. For an instance, it has the names of the changed attributes.
-    changed: dict[int, list[str]]
+    #: By the index of each changed node: a container's parts before the call, or an instance's changed attributes.
+    changed: dict[int, list[Any]]
 
 
-def nodes_of(args: tuple[Any, ...], kwargs: dict[str, Any], *, hashes_leaves: bool = True) -> list[Node]:
-    """List the nodes of a call's arguments, each after its parent. Empty if no argument can change.
+class ArgumentsBefore:
+    """A call's arguments as they are before the method runs.
 
-    Only the replica, which compares leaves, needs ``hashes_leaves``.
+    Most methods change nothing, and listing nodes is slow. So arguments of builtin types are only pickled, and their
+    nodes are listed from that pickle if they are needed.
     """
-    root = [*args, *kwargs.values()]
+
+    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, hashes_leaves: bool = True) -> None:
+        """Only the replica, which compares leaves, needs ``hashes_leaves``."""
+        self._root = [None if type(value) in PLAIN_TYPES else value for value in (*args, *kwargs.values())]
+        has_values = any(value is not None for value in self._root)
+        self._data, self._memo = builtin_pickle_and_memo(self._root) if has_values else (None, None)
+        self._nodes = _nodes_of(self._root, hashes_leaves=hashes_leaves) if has_values and self._data is None else []
+
+    @property
+    def can_change(self) -> bool:
+        """Whether a method may be able to change an argument."""
+        return self._data is not None or bool(self._nodes)
+
+    def nodes(self) -> list[Node]:
+        """Return the nodes, with the parts that they had."""
+        if self._data is None:
+            return self._nodes
+        unpickler = pickle.Unpickler(io.BytesIO(self._data))
+        root = unpickler.load()
+        copies = unpickler.memo.copy()  # type: ignore[attr-defined]
+        originals = {identity(copies[index]): value for index, value in self._memo.copy().values()}
+
+        def own(value: Any) -> Any:
+            return originals.get(identity(value), value)
+
+        return [
+            (parent, step, own(value), list(map(own, parts)) if isinstance(parts, list) else parts)
+            for parent, step, value, parts in _nodes_of(root, hashes_leaves=True)
+        ]
+
+    def with_changes(self, result: Any) -> Any:
+        """Return a method's result, in a ``ChangedArguments`` if the method has changed an argument."""
+        if self._data is not None:
+            if builtin_pickle(self._root) == self._data:
+                return result
+            # Replicas must agree, but the pickles of equal values may differ. To ``has_changed``, 1.0 is 1.
+            before = pickle.loads(self._data)
+            if not has_changed(self._root, before) and contents_hash(self._root) == contents_hash(before):
+                return result
+        return _with_changes(result, self.nodes())
+
+
+def _nodes_of(root: list[Any], *, hashes_leaves: bool) -> list[Node]:
+    """List the nodes of a call's arguments, each after its parent. Empty if no argument can change."""
     nodes: list[Node] = [(0, 0, None, root)]
     seen = set()
     for index, (_, _, value, parts) in enumerate(nodes):  # The loop appends to it.
@@ -66,9 +114,9 @@ def nodes_of(args: tuple[Any, ...], kwargs: dict[str, Any], *, hashes_leaves: bo
     return nodes if any(type(value) is not tuple for _, _, value, _ in nodes[1:]) else []
 
 
-def with_changes(result: Any, nodes: list[Node]) -> Any:
+def _with_changes(result: Any, nodes: list[Node]) -> Any:
     """Return a method's result, in a ``ChangedArguments`` if the method has changed any of ``nodes``."""
-    changed: dict[int, list[str]] = {}
+    changed: dict[int, list[Any]] = {}
     for index, (_, _, value, before) in enumerate(nodes[1:], 1):
         now = _parts_of(value)
         if isinstance(before, dict) and isinstance(now, dict):
@@ -76,60 +124,96 @@ def with_changes(result: Any, nodes: list[Node]) -> Any:
             if differing := [n for n in names if not _is_same(before.get(n, _MISSING), now.get(n, _MISSING))]:
                 changed[index] = differing
         elif isinstance(before, list) and isinstance(now, list):
-            if len(before) != len(now) or not all(map(_is_same, before, now)):
-                changed[index] = []
+            if not _are_same(before, now):
+                changed[index] = before
         elif before != now:
             changed[index] = []
     return ChangedArguments(result, [node[:3] for node in nodes], changed) if changed else result
 
 
 async def awaited_with_changes(coroutine: Any, nodes: list[Node]) -> Any:
-    """Return ``with_changes`` of an async method. Snapshots refer to this function by its name."""
-    return with_changes(await coroutine, nodes)
+    """Return ``_with_changes`` of an async method. Snapshots refer to this function by its name."""
+    return _with_changes(await coroutine, nodes)
 
 
-def deliver_changes(reply: Any, nodes: list[Node], method: str) -> Any:
-    """Apply the changes in a reply to the caller's ``nodes``, and return the method's result.
+def deliver_changes(reply: Any, arguments: ArgumentsBefore, method: str) -> Any:
+    """Apply the changes in a reply to the caller's ``arguments``, and return the method's result.
 
     Raises TypeError, after applying all others, if a change cannot be applied.
     """
     if type(reply) is not ChangedArguments:
         return reply
-    originals = _originals_of(reply, nodes)
+    sent_parts = {identity(value): parts for _, _, value, parts in arguments.nodes()}
+    originals = _originals_of(reply, sent_parts)
     # A node that the caller lacks was made by unpickling. No change to it is missed, but it may become a new part.
     known = {identity(copy): copy if own is _MISSING else own for (_, _, copy), own in zip(reply.nodes, originals)}  # noqa: B905
-    failed = []
-    for index, names in reply.changed.items():
-        _, _, copy = reply.nodes[index]
-        if originals[index] is not _MISSING and not _assign(originals[index], copy, names, known):
-            failed.append(type(copy).__name__)
+    changes = [(originals[i], reply.nodes[i][2], before) for i, before in reply.changed.items()]
+    changes = [(own, copy, before) for own, copy, before in changes if own is not _MISSING]
+    for own, copy, before in changes:  # The caller also keeps its own parts that are no nodes, such as a callback.
+        if type(copy) in _MAPPINGS or type(copy) in _SEQUENCES:
+            pairs = zip(before, sent_parts[identity(own)], strict=False)
+            known |= {identity(a): b for a, b in pairs if type(a) not in PLAIN_TYPES and _have_same_class(a, b)}
+    failed = [own for own, copy, before in changes if not _merge(own, sent_parts[identity(own)], copy, before, known)]
     if failed:
+        kind = type(failed[0]).__name__
         raise TypeError(
-            f"{method} was executed, and has changed a {failed[0]} in its arguments. A proxy cannot make that change "
-            f"to your own {failed[0]}. In a subclass, add a method that returns the changed value."
+            f"{method} was executed, and has changed a {kind} in its arguments. A proxy cannot make that change to "
+            f"your own {kind}, or other code has changed it meanwhile. In a subclass, add a method that returns the "
+            f"changed value."
         )
     return _restored(reply.result, known)
 
 
-def _originals_of(reply: ChangedArguments, nodes: list[Node]) -> list[Any]:
+def _merge(own: Any, sent: Any, copy: Any, before: list[Any], known: dict[int, Any]) -> bool:
+    """Make the change to ``own`` that took its ``copy`` from ``before`` to now. Return whether that is possible.
+
+    ``sent`` are the parts that ``own`` had when the call was made. What the caller has changed since then is kept.
+    """
+    if type(copy) is set:
+        removed = set(before) - copy
+        if not removed.issubset(sent):  # A member that is compared by its identity.
+            return False
+        own -= removed
+        own |= {_restored(member, known) for member in copy.difference(before)}
+    elif type(copy) not in _MAPPINGS | _SEQUENCES or _are_same(sent, _parts_of(own)):
+        return _assign(own, copy, before, known)
+    elif type(copy) in _MAPPINGS:
+        items_before = dict(zip(before[::2], before[1::2], strict=True))
+        for key in items_before.keys() - copy.keys():
+            own.pop(_restored(key, known), None)
+        for key, item in copy.items():
+            if not _is_same(items_before.get(key, _MISSING), item):
+                own[_restored(key, known)] = _restored(item, known)
+    elif _are_same(before, list(copy)[: len(before)]):  # The method has only appended.
+        own.extend(_restored(item, known) for item in list(copy)[len(before) :])
+    else:
+        return False
+    return True
+
+
+def _originals_of(reply: ChangedArguments, sent_parts: dict[int, Parts]) -> list[Any]:
     """Return the caller's value for each of the replica's nodes, or ``_MISSING``."""
-    parts_by_identity = {identity(value): parts for _, _, value, parts in nodes}
     originals: list[Any] = [None]  # The root's value.
     for parent, step, copy in reply.nodes[1:]:
-        parts: Any = parts_by_identity.get(identity(originals[parent]))
+        parts: Any = sent_parts.get(identity(originals[parent]))
         try:
             original = parts[step]
         except (LookupError, TypeError):  # Unpickling has given the parent other parts.
             original = _MISSING
-        originals.append(original if type(original).__name__ == type(copy).__name__ else _MISSING)
+        originals.append(original if _have_same_class(original, copy) else _MISSING)
     return originals
+
+
+def _have_same_class(a: Any, b: Any) -> bool:
+    """Compare by name, since a class that was pickled by value may arrive as another class."""
+    return type(a).__name__ == type(b).__name__
 
 
 def _restored(value: Any, known: dict[int, Any]) -> Any:
     """Return a value of the reply, with the caller's nodes in place of their copies. ``known`` has them by identity."""
-    if not _is_mutable(value):
-        return value
     if identity(value) not in known:
+        if not _is_mutable(value):
+            return value
         if type(value) is tuple:
             return tuple(_restored(item, known) for item in value)
         known[identity(value)] = value  # A value that the method has made, which may contain nodes.
@@ -244,6 +328,10 @@ def _attributes_of(instance: Any) -> dict[str, Any]:
         except AttributeError:  # The slot is empty.
             continue
     return attributes
+
+
+def _are_same(before: list[Any], now: Any) -> bool:
+    return len(before) == len(now) and all(map(_is_same, before, now))
 
 
 def _is_same(before: Any, now: Any) -> bool:

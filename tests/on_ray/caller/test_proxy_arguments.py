@@ -54,6 +54,10 @@ class Service:
     def run(self, function: Callable[[Any], Any], value: Any) -> Any:
         return function(value)
 
+    async def run_later(self, function: Callable[[Any], Any], value: Any) -> None:
+        await asyncio.sleep(0.01)
+        function(value)
+
     def append_event(self, session: Session, event: Any) -> Session:
         session.events.append(event)
         session.last = {"event": event}
@@ -142,3 +146,50 @@ def test_a_generator_that_drains_its_object_must_be_read_to_its_end(service: Any
     assert list(service.items) == [1, 2, 3]
     drained = [item for item in service]  # noqa: C416
     assert (drained, list(service.items)) == ([1, 2, 3], [])
+
+
+def test_what_the_caller_changes_meanwhile_is_kept(service: Any) -> None:
+    async def main() -> None:
+        await asyncio.gather(service.append_later(session, "a"), service.append_later(session, "b"), add_own())
+
+    async def add_own() -> None:
+        session.events.append("own")
+
+    session = Session()
+    asyncio.run(main())
+    assert sorted(session.events) == ["a", "b", "later", "later", "own"]
+
+
+def test_two_changes_to_a_container_are_merged_or_refused(service: Any) -> None:
+    async def change_both(value: Any, remote: Callable[[Any], Any], local: Callable[[Any], Any]) -> Any:
+        call = asyncio.create_task(service.run_later(remote, value))
+        await asyncio.sleep(0)
+        local(value)
+        await call
+        return value
+
+    both = change_both({"a": 1, "b": 1, "c": 1}, lambda d: d.update(d=d.pop("a")), lambda d: d.update(b=2))
+    assert asyncio.run(both) == {"b": 2, "c": 1, "d": 1}
+    assert asyncio.run(change_both({1, 2}, lambda s: s.remove(1), lambda s: s.add(3))) == {2, 3}
+    items = [2, 1]
+    with pytest.raises(TypeError, match="changed it meanwhile"):
+        asyncio.run(change_both(items, list.sort, lambda items: items.append(0)))
+    assert items == [2, 1, 0]
+
+
+def test_the_other_items_of_a_changed_container_stay_the_callers_own(service: Any) -> None:
+    calls: list[int] = []
+    unset, member = object(), Sealed()
+    options = {"on_done": lambda: calls.append(1), "limit": unset, "members": {member}}
+    service.run(lambda options: options.setdefault("retries", options["members"].add(1)), options)
+    options["on_done"]()
+    assert (calls, options["limit"], options["members"], options["retries"]) == ([1], unset, {member, 1}, None)
+
+
+def test_changes_to_builtin_values_reach_the_callers_own(service: Any) -> None:
+    first, second = {"n": 1}, {"n": 2, "seen": {"a"}, "data": bytearray(b"a")}
+    rows = [first, second, ()]
+    service.run(lambda rows: rows[0].update(n=1.0), rows)
+    assert type(first["n"]) is float
+    service.run(lambda rows: (rows[1]["seen"].add("b"), rows[1]["data"].clear(), rows.reverse()), rows)
+    assert (rows[1] is second, rows[2] is first, second["seen"], second["data"]) == (True, True, {"a", "b"}, b"")

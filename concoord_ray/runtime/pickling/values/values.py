@@ -602,12 +602,19 @@ class _BuiltinPickler(pickle.Pickler):
 
 def builtin_pickle(value: Any) -> bytes | None:
     """Pickle a value that has only the simplest builtin types. Return None for any other value."""
+    data, _ = builtin_pickle_and_memo(value)
+    return data
+
+
+def builtin_pickle_and_memo(value: Any) -> tuple[bytes | None, Any]:
+    """Return ``builtin_pickle`` of a value, and the pickler's memo, which refers to each container in the pickle."""
     buffer = io.BytesIO()
+    pickler = _BuiltinPickler(buffer, _PROTOCOL)
     try:
-        _BuiltinPickler(buffer, _PROTOCOL).dump(value)
+        pickler.dump(value)
     except (_NotBuiltin, RecursionError):
-        return None
-    return buffer.getvalue()
+        return None, None
+    return buffer.getvalue(), pickler.memo
 
 
 class _TagPickler(pickle.Pickler):
