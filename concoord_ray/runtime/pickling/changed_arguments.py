@@ -63,6 +63,8 @@ class ArgumentsBefore:
         """Only the replica, which compares leaves, needs ``hashes_leaves``."""
         self._root = [None if type(value) in PLAIN_TYPES else value for value in (*args, *kwargs.values())]
         has_values = any(value is not None for value in self._root)
+        self._data: bytes | None
+        self._memo: Any
         self._data, self._memo = builtin_pickle_and_memo(self._root) if has_values else (None, None)
         self._nodes = _nodes_of(self._root, hashes_leaves=hashes_leaves) if has_values and self._data is None else []
 
@@ -77,7 +79,7 @@ class ArgumentsBefore:
             return self._nodes
         unpickler = pickle.Unpickler(io.BytesIO(self._data))
         root = unpickler.load()
-        copies = unpickler.memo.copy()  # type: ignore[attr-defined]
+        copies = unpickler.memo.copy()
         originals = {identity(copies[index]): value for index, value in self._memo.copy().values()}
 
         def own(value: Any) -> Any:
@@ -143,7 +145,7 @@ def deliver_changes(reply: Any, arguments: ArgumentsBefore, method: str) -> Any:
     """
     if type(reply) is not ChangedArguments:
         return reply
-    sent_parts = {identity(value): parts for _, _, value, parts in arguments.nodes()}
+    sent_parts: dict[int, Any] = {identity(value): parts for _, _, value, parts in arguments.nodes()}
     originals = _originals_of(reply, sent_parts)
     # A node that the caller lacks was made by unpickling. No change to it is missed, but it may become a new part.
     known = {identity(copy): copy if own is _MISSING else own for (_, _, copy), own in zip(reply.nodes, originals)}  # noqa: B905
