@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Mapping
-from datetime import timedelta
 from inspect import Parameter, Signature
 from typing import Any
 
@@ -62,8 +61,7 @@ def with_seconds(
 
     A ``timedelta`` that is no duration of the call, such as a queue's item, stays as it is.
     """
-    given = (*args, *kwargs.values())
-    if PLAIN_TYPES.issuperset(map(type, given)) or not any(issubclass(type(value), timedelta) for value in given):
+    if all(as_seconds(value) is value for value in (*args, *kwargs.values())):
         return args, kwargs
     signature = _signature(None, builtin, "__init__" if method == CONFIGURE else method)
     parameters = [] if signature is None else signature.parameters.values()
