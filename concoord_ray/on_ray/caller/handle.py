@@ -301,7 +301,7 @@ class Method(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the method, and block until its result arrives."""
-        if args or kwargs:
+        if kwargs or (args and not PLAIN_TYPES.issuperset(map(type, args))):
             args, kwargs = resolve_refs(args, kwargs)  # type: ignore[assignment]
         client = self._handle.concoord_connection().client
         command = self._command(client, args, kwargs)
@@ -510,7 +510,7 @@ class Method(Generic[P, R]):
         if IN_TASK in owner and not self._is_readonly:  # Any grant must be released when this Ray task ends.
             client.tracker.tasks.watch_caller(owner)
         used = [] if used is None else used
-        if self._builtin and (args or kwargs):
+        if (kwargs or (args and not PLAIN_TYPES.issuperset(map(type, args)))) and self._builtin:
             args, kwargs = with_seconds(self._builtin, self._name, args, kwargs)
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
