@@ -145,13 +145,14 @@ def _add_restore(add: AddCommand) -> None:
     parser = add(
         "restore",
         _restore,
-        help="bring one object back as it was, beside the running others",
+        help="bring one object back as it was, as a copy or in place",
         description="Add a copy of one object, as it was at a moment in the ensemble's archive or in a backup. All "
         "other objects go on as they are. Nothing is held in the copy, and no call waits in it.",
     )
     parser.add_argument("object", metavar="OBJECT", help="the name that it had")
     _add_at(parser)
     parser.add_argument("--to", metavar="NEW_NAME", help="by default its old name, which must be free")
+    parser.add_argument("--replace", action="store_true", help="overwrite the object, key or family of that name")
     parser.add_argument("--source", metavar="FILE_OR_URL", help="a backup or an archive; by default the ensemble's")
     add_timeout(parser, "give up after this long")
 
@@ -162,7 +163,7 @@ def _restore(options: argparse.Namespace) -> int:
         restore_sources.checked_source(options.source)  # Reject a bad path or URL before connecting.
     connect(options.address)
     existing_plan(options.name)  # Raises if the ensemble does not exist.
-    given = {name: getattr(options, name) for name in ("at", "to", "source")}
+    given = {name: getattr(options, name) for name in ("at", "to", "replace", "source")}
     name = object_name(options)  # For a keyed object, ``family['key']``, this restores quotes that the shell removed.
     with progress_bars() as progress:
         restoring.restore(name, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)

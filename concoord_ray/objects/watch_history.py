@@ -1,8 +1,8 @@
 """The recent changes of an object, and the calls that wait for the next change. It is modelled on etcd's watch.
 
-Invariants: Versions count up without gaps, from 1 unless the object has an ``idle_ttl``. Applying all changes gives the
-object's contents. A reader gets either every change after its version, or ``HistoryLost``. The changes of the latest
-write are never dropped.
+Invariants: Versions count up without gaps, from 1 unless the object has an ``idle_ttl`` or was restored in place.
+Applying all changes gives the object's contents. A reader gets either every change after its version, or
+``HistoryLost``. The changes of the latest write are never dropped.
 
 One slot can contain thousands of writes, and no reader can poll in between. So besides its last ``max_writes`` writes,
 the history retains older writes that an *active* reader has not received yet. A reader is active if it is waiting for
@@ -57,6 +57,8 @@ _SELECTIONS = 1000
 #: One write wakes at most this many calls at once. Another batch of this size follows after each interval.
 _WAKEUPS = 500
 _WAKEUP_INTERVAL_S = 0.01
+#: The first ``RULES_VERSION`` in which ``restore`` can replace an object.
+_RESTORE_IN_PLACE_RULES = 14
 
 #: The keys that a selection follows: (None, a key), or (the length of a prefix, the prefix).
 _Selector = tuple[int | None, Any]
@@ -306,6 +308,8 @@ class History(Primitive):
             reason = "That version is of another object, or from before a recovery"
         else:
             reason = "This reader has fallen behind; keep_history() keeps more"
+            if current().effects.rules_version >= _RESTORE_IN_PLACE_RULES:
+                reason += ". Or restore() has replaced the object by an earlier state"
         raise HistoryLost(
             f"The changes after version {version} are not available: a watch can start after any version from "
             f"{earliest} to {self.version}. {reason}. Call watch() without a version, then read the object's contents "
@@ -474,6 +478,14 @@ class Watchable(BuiltinContainer, Generic[K, V]):
                 f"key={shown(key)}, prefix={shown(prefix)}: give either a key, or a str, bytes or tuple as prefix"
             )
         return (None, key) if prefix is None else (len(prefix), prefix)
+
+    def _restart_history(self) -> None:
+        """Continue the versions after a gap, so that every earlier watch gets HistoryLost, as after a restore."""
+        history = History()
+        history.version = current().effects.time_ns // 1000 + 1  # Versions grow more slowly than microseconds.
+        if self._history is not None:
+            history.max_writes = self._history.max_writes
+        self._history = history
 
     def _ensure_history(self) -> History:
         """Return the object's history, which starts with the current contents if the object was never watched."""

@@ -749,6 +749,10 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     enlisted: tuple[int, ...] = ()
     #: The object's Ray job and task history, if it is registered as calling Ray (``Enlist``).
     served_as: tuple[str, TaskHistory] | None = None
+    #: Whether the copy takes the place and the id of the object called ``name``, or of that key. It then loads at once.
+    replaces: bool = False
+    #: With ``replaces``: the ensemble time of that state. The object's idempotency keys from after it are dropped.
+    saved_ns: int = 0
 
 
 # Outgoing calls. Ray jobs are named as in ``Creator``, and ``protocol.outgoing`` defines the replies.

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors import ConfigurationError, ObjectExists
 from concoord_ray.inputs.quoting import quoted
 
 #: The id of a family and the text of one of its keys. Unlike an id, it stays valid while the key has no object.
@@ -83,3 +83,9 @@ def other_ensembles_error(name: str | None, created: tuple[str, ...], asked: tup
         f"cannot be changed, since a key would then have two objects. Give the same ensemble=, in the same order, or "
         f"use another name."
     )
+
+
+def name_is_taken(name: str) -> ObjectExists:
+    """Return the error for a copy whose name another object has."""
+    advice = "Give another name as to= (--to), or overwrite its present data with replace=True (--replace)."
+    return ObjectExists(f"An object called {name!r} exists. {advice}")

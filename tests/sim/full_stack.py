@@ -35,6 +35,7 @@ from tests.sim.network import size_and_checksum
 from tests.sim.order_workload import OrderScripts, ReadingScripts
 from tests.sim.outbox_workload import OutboxScripts
 from tests.sim.process import Process, simulated
+from tests.sim.restore_workload import RestoreScripts
 from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
 from tests.sim.tcp import Tcp
@@ -323,6 +324,7 @@ class FullStack(Cluster[Life]):
             Kind.STALLS: BugScripts,
             Kind.CLOCKS: ExpiryScripts,
             Kind.IDLE: IdleScripts,
+            Kind.RESTORES: RestoreScripts,
             Kind.ORDER: OrderScripts,
             Kind.DEPOSED: ReadingScripts,
             Kind.ASYNC: AsyncScripts,

@@ -62,6 +62,8 @@ class Register:
     def step(self, state: tuple[Hashable], operation: Operation) -> State | None:
         if operation.op == "write":
             return (operation.args[0],) if _fits(operation, None) else None
+        if operation.op == "restore":  # Its result is the object's id.
+            return (operation.args[0],) if operation.result is UNKNOWN or type(operation.result) is int else None
         if operation.op == "read":
             return state if _fits(operation, state[0]) else None
         if operation.op == "cas":
@@ -77,7 +79,7 @@ class Register:
 
     def hopeless(self, operations: Sequence[Operation]) -> Hopeless:
         """Rule out reads of values that were never written."""
-        written = {self.value, *(each.args[-1] for each in operations if each.op in ("write", "cas"))}
+        written = {self.value, *(each.args[-1] for each in operations if each.op in ("write", "cas", "restore"))}
         return lambda state, operation: (
             operation.op == "read" and operation.result is not UNKNOWN and operation.result not in written
         )

@@ -58,6 +58,8 @@ class Kind(Enum):
     CLOCKS = "clocks"
     #: FULL with keys that are called and read just when their ``idle_ttl`` ends.
     IDLE = "idle"
+    #: FULL with clients that restore an object in place.
+    RESTORES = "restores"
     #: FULL with bursts of calls that are not waited for, and often with limits that they meet.
     ORDER = "order"
     #: ORDER with more reads, and with deposed leaders whose replies arrive among those of the next.

@@ -46,6 +46,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.ARCHIVE, WHOLE // 2),
         (Kind.CLOCKS, WHOLE // 4),
         (Kind.IDLE, WHOLE // 4),
+        (Kind.RESTORES, WHOLE // 4),
         (Kind.ORDER, WHOLE // 2),
         (Kind.DEPOSED, max(1, WHOLE // 16)),
         (Kind.ASYNC, WHOLE // 4),

@@ -7,11 +7,11 @@ pickles together, such as a condition and its lock. A *quarantined* object is di
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+import warnings
 from datetime import datetime
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -23,7 +23,7 @@ from concoord_ray.api.outgoing_calls import start_missing_dispatchers, warn_if_h
 from concoord_ray.api.saved_state.restore_sources import checked_time, default_source, flush_if_recent, read_source
 from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.client_thread import Client
-from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
+from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, Quarantined
 from concoord_ray.errors.advice import advise
 from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
@@ -35,7 +35,7 @@ from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
-from concoord_ray.protocol.family_keys import shard_of, split_name
+from concoord_ray.protocol.family_keys import name_is_taken, shard_of, split_name
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.storage.archive.bucket import retrying_until
 from concoord_ray.storage.archive.chain import time_text
@@ -46,27 +46,34 @@ def restore(
     *,
     at: datetime | None = None,
     to: str | None = None,
+    replace: bool = False,
     source: str | Path | None = None,
     namespace: str | None = None,
     ensemble: str | None = None,
     timeout_s: Duration = 120.0,
     progress: OnProgress = ignore_progress,
 ) -> Handle[Any]:
-    """Restore one object from the archive or a backup, as a new object in the running ensemble.
+    """Restore one object from the archive or a backup, as a copy or in place, while the ensemble runs.
 
     The copy has no holders or waiters. Timers that have come due since ``at`` fire immediately. But if the state comes
     from another ensemble, or from before a recovery, each timer and ``ttl`` continues with the time that it had left.
     Handles in the copy still refer to the original objects, and its calls to tasks, actors and other objects are held
     back until ``resume``.
 
+    With ``replace``, the restored state takes the place of the current one in one atomic step, and existing handles
+    stay valid. Waiting calls raise CallCancelled, a holder's release raises GrantLost, and watches raise HistoryLost.
+    The object's new calls are not held back.
+
     A condition is copied with its lock, and a family with all its keys. During the restore, one replica needs memory
-    for a second copy of the ensemble's whole state. A retry is safe, because it cannot create a second copy.
+    for a second copy of the ensemble's whole state. A retry cannot create a second copy, but with ``replace`` it
+    undoes the calls since the first attempt.
 
     Args:
         name: The name that the object had in the saved state.
         at: The point in time to restore from an archive. A naive datetime is local time. A backup needs no ``at``.
         to: The name of the copy. Defaults to ``name``. A name such as ``accounts[17]`` makes the copy the object for
             that key of a family.
+        replace: Whether to replace the object, the key or the whole family that has this name now.
         source: A backup or an archive, as for ``recover``. Defaults to the ensemble's own archive.
         namespace: The namespace of ``name`` and ``to``.
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
@@ -79,16 +86,17 @@ def restore(
 
     Raises:
         NoSuchObject: If the object did not exist at that time.
-        ObjectExists: If the name of the copy is taken.
+        ObjectExists: If the name of the copy is taken, without ``replace``.
         Quarantined: If the object was quarantined at that time, or if the copy cannot be loaded. In the second case the
-            copy remains, so that you can ``upgrade``, ``resume`` or ``delete`` it.
+            copy remains, so that you can ``upgrade``, ``resume`` or ``delete`` it. With ``replace``, nothing changes.
         FrameTooLarge: If the copy is larger than ``max_frame_bytes``.
-        ConfigurationError: If neither ``at`` nor ``source`` is given.
+        ConfigurationError: If neither ``at`` nor ``source`` is given, or the object to replace is of another class.
 
     Examples:
         ```py
         an_hour_ago = datetime.now() - timedelta(hours=1)
         earlier = concoord.restore("orders", at=an_hour_ago, to="orders-earlier")
+        concoord.restore("tenants['acme']", at=an_hour_ago, replace=True)
         ```
     """
     check_has_members("restore()")
@@ -109,7 +117,7 @@ def restore(
             f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "
             f"restore() in a cluster that has members."
         )
-    _check_new_name(client, to, plan.name)
+    _check_new_name(client, to, plan.name, replace=replace)
     source = default_source(plan.name, plan.config.archive) if source is None else source
     flush_if_recent(plan, source, wall_ns)
     with retrying_until(until_s):
@@ -117,21 +125,36 @@ def restore(
     if saved.values:  # The log after the snapshot runs user code, so a replica has to execute it.
         saved = SavedState.of(replay_log(plan, _choose_replaying_replica(run), saved, until_s, progress))
     with reporting_step(progress, "Adding the object"):
-        info = client.call(msgspec.structs.replace(_restore_command(saved, name, to, plan), site=current_site()))
-        client.call(Resume(info.object_id))  # This loads the copy, or raises Quarantined.
+        command = _restore_command(saved, name, to, plan, replace=replace)
+        current = _find(client, to) or _find(client, split_name(to)[0])  # For a key without an object, its family.
+        info = client.call(msgspec.structs.replace(command, site=current_site()))
+        if not replace or current is None:  # Otherwise it is loaded, and a key's object may be gone again.
+            client.call(Resume(info.object_id))  # This loads the copy, or raises Quarantined.
+    if replace and current is not None and current.about.class_id != info.about.class_id and info.about.module:
+        warnings.warn(
+            f"{to!r} has gone back to the version of {info.class_name} that it had then. To run the current version, "
+            f"repeat your upgrade, with its migrate function.",
+            RuntimeWarning,
+            stacklevel=2,
+        )
     warn_if_held(start_missing_dispatchers(connection))
     return Handle(plan.name, plan.ensemble, link_shards(info))
 
 
-def _check_new_name(client: Client, name: str, ensemble: str) -> None:
+def _find(client: Client, name: str) -> ObjectInfo | None:
+    try:
+        return cast("ObjectInfo", client.call(Lookup(name), readonly=True))
+    except NoSuchObject:
+        return None
+
+
+def _check_new_name(client: Client, name: str, ensemble: str, *, replace: bool) -> None:
     """Raise ObjectExists if a name is taken, and ConfigurationError if it is a key that belongs in another ensemble."""
-    with suppress(NoSuchObject):  # Fail early: the state machine checks this too, but only after the replay.
-        client.call(Lookup(name), readonly=True)
-        advice = "Give another name as to= (--to). Deleting the object would lose its present data."
-        raise ObjectExists(f"An object called {name!r} exists. {advice}")
+    if not replace and _find(client, name) is not None:  # The state machine checks this too, but after the replay.
+        raise name_is_taken(name)
     family_name, key_text = split_name(name)
-    with suppress(NoSuchObject):
-        _check_shard(client.call(Lookup(family_name), readonly=True), key_text, ensemble)
+    if (family := _find(client, family_name)) is not None:
+        _check_shard(family, key_text, ensemble)
 
 
 def _choose_replaying_replica(run: Run) -> int:
@@ -142,7 +165,7 @@ def _choose_replaying_replica(run: Run) -> int:
     return followers_first[0].index if followers_first else 0
 
 
-def _restore_command(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
+def _restore_command(saved: SavedState, name: str, to: str, plan: Plan, *, replace: bool = False) -> Reinstate:
     """Build the command that copies the object ``name`` from ``saved`` into the running ensemble, named ``to``.
 
     Raises an error, before anything has changed, if the object is missing, quarantined, or too large for one command.
@@ -169,6 +192,8 @@ def _restore_command(saved: SavedState, name: str, to: str, plan: Plan) -> Reins
             f"changed. Start a second ensemble with {advise('recover', 'other', source=...)}, and copy from there. "
             f"Give it the backup; or the archive's URL with /{plan.name} at its end, and the same at= (--at)."
         )
+    if replace:
+        return msgspec.structs.replace(command, replaces=True, saved_ns=machine.state.clock.time_ns)
     return command
 
 

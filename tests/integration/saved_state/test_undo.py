@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
+import ray
 
 import concoord_ray as concoord
 from concoord_ray.api.saved_state import recovery_state
 from concoord_ray.cli import saved_state
 from concoord_ray.cli.main import main
+from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
@@ -74,3 +79,86 @@ def test_an_object_comes_back_beside_the_others_and_then_the_ensemble_goes_back_
     assert datetime.fromisoformat(listed["earliest"]) < empty < latest < datetime.fromisoformat(listed["latest"])
     assert main(["archive", url]) == 0
     assert listed["snapshots"][-1]["url"] in capsys.readouterr().out
+
+
+def test_a_key_and_a_family_are_restored_in_place_under_traffic_while_leaders_die(
+    own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ensemble = own_ensemble("in-place")
+    name, backup = ensemble.name, str(tmp_path / "backup")
+    monkeypatch.setattr(saved_state, "connect", lambda _: None)
+    faults = Faults(ensemble)
+    tenants = concoord.Counter.options(name="tenants", ensemble=name).keyed()
+    lock = concoord.Lock.options(name="lock", ensemble=name).remote()
+    prices = concoord.Map.options(name="prices", ensemble=name).remote()
+    tenants["acme"].increment(900)
+    concoord.backup(backup, ensemble=name)
+    stop = threading.Event()
+
+    def bill(key: str) -> list[int]:
+        totals = [tenants[key].increment()]
+        while not stop.wait(0.002):
+            totals.append(tenants[key].increment())
+        return [*totals, tenants[key].increment()]
+
+    tenants["acme"].increment(10**6)
+    with ThreadPoolExecutor(3) as pool:
+        acme, other = pool.submit(bill, "acme"), pool.submit(bill, "other")
+        try:
+            killed = []
+
+            def kill_at_the_swap(step: str, *_: int) -> None:
+                if step == "Adding the object" and not killed:
+                    killed.append(pool.submit(faults.kill_leader))
+
+            concoord.restore("tenants['acme']", source=backup, replace=True, ensemble=name, progress=kill_at_the_swap)
+            killed[0].result(120)
+            faults.wait_ready()
+            faults.kill_leader()
+            tenants["acme"].getvalue()
+        finally:
+            stop.set()
+        totals, others = acme.result(120), other.result(120)
+    n_before = sum(total > 10**6 for total in totals)
+    assert totals[n_before:] == list(range(901, 901 + len(totals) - n_before))
+    assert others == list(range(1, len(others) + 1))
+
+    assert main(["restore", "tenants", "--source", backup, "--replace", "--ensemble", name]) == 0
+    assert (list(tenants.keys()), tenants["acme"].getvalue()) == (["acme"], 900)
+    with pytest.raises(concoord.GrantLost), lock as token:
+        concoord.restore("lock", source=backup, replace=True, ensemble=name)
+    assert lock.acquire_fenced(timeout=30) > token
+    watch = prices.watch(timeout=30)
+    concoord.restore("prices", source=backup, replace=True, ensemble=name)
+    with pytest.raises(concoord.HistoryLost, match="restore"):
+        next(watch)
+
+
+def test_an_object_that_is_restored_in_place_goes_on_calling_ray(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    name, backup = own_ensemble("calling", acceptors=1, replicas=1).name, str(tmp_path / "backup")
+
+    @ray.remote(num_cpus=0)
+    def when_set(event: Any) -> bool:
+        return bool(event.wait(120))
+
+    @concoord.replicated
+    class Caller:
+        def start(self, event: Any) -> None:
+            self.ref = when_set.remote(event)
+
+        async def finish(self) -> Any:
+            return await self.ref
+
+    event = concoord.Event.options(name="event", ensemble=name).remote()
+    caller = Caller.options(name="caller", ensemble=name).remote()
+    finish = caller.finish.options(timeout=120)
+    caller.start(event)
+    concoord.backup(backup, ensemble=name)
+    concoord.restore("caller", source=backup, replace=True, ensemble=name)
+    event.set()
+    assert finish() is True  # The task was still running.
+    concoord.restore("caller", source=backup, replace=True, ensemble=name)
+    with pytest.raises(concoord.OutcomeUnknown, match="restore"):
+        finish()
+    caller.start(event)
+    assert finish() is True

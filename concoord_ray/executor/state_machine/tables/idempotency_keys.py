@@ -102,6 +102,12 @@ class KeyTable:
             for used in list(self._by_object.get(object_id, {}).values()):
                 self._remove(used)
 
+    def forget_after(self, object_id: int, time_ns: int) -> None:
+        """Remove the keys that an object has consumed after this ensemble time."""
+        for used in list(self._by_object.get(object_id, {}).values()):
+            if used.used_at_ns > time_ns:
+                self._remove(used)
+
     def adopt(self, object_ids: Iterable[int], source: KeyTable) -> None:
         """Replace the keys of these objects by their keys in ``source``, keeping the table in order of age."""
         replaced = set(object_ids)
