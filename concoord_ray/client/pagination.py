@@ -41,10 +41,17 @@ def _decode_page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, s
 class KeyIterator(Keys):
     """The result of a family's ``keys()``. An unreachable ensemble's error is raised after all other keys."""
 
-    def __init__(self, operation: str, families: dict[str, int], client_of: Callable[[str], Client]) -> None:
+    def __init__(
+        self, operation: str, families: dict[str, int], client_of: Callable[[str], Client], prefix: str | None = None
+    ) -> None:
         """``families`` maps each ensemble's name, as passed to ``client_of``, to the family's id in that ensemble."""
+        if not isinstance(prefix, (str, type(None))):
+            raise TypeError(f"keys(prefix={prefix!r}): give a string. Only string keys have prefixes.")
+        #: What the text of each listed key starts with. The ensemble's own filter ignores case and position.
+        self._prefix = "" if prefix is None else f"'{prefix}"
+        containing = self._prefix and f"[{self._prefix}"
         #: The reads that are still to be made, each with the name of its ensemble.
-        self._pages = deque((name, ListObjects(family=family)) for name, family in families.items())
+        self._pages = deque((name, ListObjects(family=family, containing=containing)) for name, family in families.items())
         self._client_of = client_of
         self._progress = ShardsReached(operation, families)
         #: The ids and names of the keys that were read, and not yet returned.
@@ -70,7 +77,7 @@ class KeyIterator(Keys):
         """Buffer the result of the first read in ``_pages``, and queue the same ensemble's next page behind it."""
         name, command = self._pages[0]
         objects, following = _decode_page(command, result)
-        self._fetched += objects
+        self._fetched += (row for row in objects if row[1].startswith(self._prefix, 0, -1))
         if following is not None:
             self._pages.insert(1, (name, following))
 

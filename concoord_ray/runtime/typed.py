@@ -9,8 +9,19 @@ it defines protocols that stand in for the classes ``Method`` and ``ReplicatedCl
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    overload,
+)
 
 from typing_extensions import Self, Unpack
 
@@ -69,6 +80,20 @@ class Keys(Iterator[str | int], AsyncIterator[str | int]):
     """The keys of a family, for ``for`` and ``async for``."""
 
 
+class KeyResult(NamedTuple):
+    """The outcome of one key's call in ``Family.each``."""
+
+    key: str | int
+    #: The method's result, or None if there is an error.
+    value: Any
+    #: The exception that a direct call would have raised, or None.
+    error: Exception | None
+
+
+class KeyResults(Iterator[KeyResult], AsyncIterator[KeyResult]):
+    """The results of ``Family.each``, for ``for`` and ``async for``."""
+
+
 class Family(Protocol[T_co]):
     """A collection of replicated objects of one class, with one object for each key (virtual actors).
 
@@ -112,11 +137,37 @@ class Family(Protocol[T_co]):
         """
         ...
 
-    def keys(self) -> Keys:
+    def __len__(self) -> int:
+        """Return the number of keys that have an object. This reads all pages of ``keys()``."""
+        ...
+
+    def each(
+        self,
+        keys: Iterable[str | int] | None = None,
+        *,
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Call a method on many keys, as in ``for key, value, error in family.each().method(...)``.
+
+        The calls are made as you iterate, with ``for`` or ``async for``, and the results come as they are ready. One
+        key's error stops no other key. Methods that acquire or release something are refused.
+
+        Args:
+            keys: The keys to call. By default, all that have an object.
+            timeout: The maximum time for each call, in seconds.
+            idempotency_key: Makes a second run safe: a key that has executed the call only returns its result.
+
+        Returns:
+            An object with the methods of the family's class. Each returns an iterator over ``(key, value, error)``.
+        """
+        ...
+
+    def keys(self, *, prefix: str | None = None) -> Keys:
         """Return an iterator over the keys that have an object, oldest first.
 
         The keys are read in pages, and none is repeated. A key whose object is created or deleted during the iteration
-        may be missing.
+        may be missing. With ``prefix``, only the string keys that start with it are listed.
         """
         ...
 

@@ -140,7 +140,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         return StoredMethod(self, name) if declared is None else _OnlyInProcesses(name)
 
     def _method_of_family(self, name: str) -> Any:
-        if name == "keys":
+        if name in ("keys", "each"):
             return _OnlyInProcesses(name)
         if name not in _FAMILY_METHODS:
             raise AttributeError(f"a family has no attribute {name!r}: call the object for one key, family[key].{name}")

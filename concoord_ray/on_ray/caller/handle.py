@@ -23,7 +23,7 @@ import functools
 import importlib
 import operator
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from inspect import Signature
 from numbers import Number
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, ParamSpec, TypeVar, cast, overload
@@ -113,6 +113,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
     from concoord_ray.client.pagination import KeyIterator
+    from concoord_ray.on_ray.caller.each_key import EachKey
     from concoord_ray.on_ray.caller.ref_arguments import RefArguments
 
 T = TypeVar("T")
@@ -955,13 +956,33 @@ class _FamilyHandle(Handle[Any]):
         """The method that replaces the constructor's arguments, for the objects that are created from now on."""
         return Method(self, CONFIGURE, int(MethodFlag.AUDITED))
 
-    def keys(self) -> KeyIterator:
+    def __len__(self) -> int:
+        return sum(1 for _ in self.keys())
+
+    def __bool__(self) -> bool:
+        """Return True, like any handle. Otherwise ``if family:`` would list its keys."""
+        return True
+
+    def each(
+        self,
+        keys: Iterable[str | int] | None = None,
+        *,
+        timeout: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> EachKey:
+        """Return an object whose methods call these keys, by default all, and return an iterator over the results."""
+        from concoord_ray.on_ray.caller.each_key import EachKey  # noqa: PLC0415
+
+        return EachKey(self, keys, {"timeout": timeout, "idempotency_key": idempotency_key}, resolve_refs)
+
+    def keys(self, *, prefix: str | None = None) -> KeyIterator:
         """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""
         from concoord_ray.client.pagination import KeyIterator  # noqa: PLC0415
 
         shards = self.concoord_shards()
         ids = {name: shard._info.object_id for name, shard in shards.items()}
-        return KeyIterator(f"keys() of {self.name!r}", ids, lambda name: shards[name].concoord_connection().client)
+        operation = f"keys() of {self.name!r}"
+        return KeyIterator(operation, ids, lambda name: shards[name].concoord_connection().client, prefix)
 
     def concoord_shards(self) -> dict[str, _FamilyHandle]:
         """Return the family in each ensemble, by the ensemble's name."""

@@ -261,7 +261,7 @@ class Fragile:
         self.count = 0
 
     def __setstate__(self, state: dict[str, int]) -> None:
-        import os  # noqa: PLC0415
+        import os
 
         if os.environ.get("FRAGILE") and state["count"] == 0:
             raise ValueError("broken")
