@@ -18,6 +18,7 @@ __all__ = [
     "DEvent",
     "DLifoQueue",
     "DLock",
+    "DMap",
     "DMultiLock",
     "DPriorityQueue",
     "DQueue",
@@ -33,6 +34,7 @@ DCondition = objects.Condition
 DEvent = objects.Event
 DLifoQueue = objects.LifoQueue
 DLock = objects.Lock
+DMap = objects.Map
 DPriorityQueue = objects.PriorityQueue
 DQueue = objects.Queue
 DRLock = objects.RLock

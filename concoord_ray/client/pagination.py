@@ -51,7 +51,9 @@ class KeyIterator(Keys):
         self._prefix = "" if prefix is None else f"'{prefix}"
         containing = self._prefix and f"[{self._prefix}"
         #: The reads that are still to be made, each with the name of its ensemble.
-        self._pages = deque((name, ListObjects(family=family, containing=containing)) for name, family in families.items())
+        self._pages = deque(
+            (name, ListObjects(family=family, containing=containing)) for name, family in families.items()
+        )
         self._client_of = client_of
         self._progress = ShardsReached(operation, families)
         #: The ids and names of the keys that were read, and not yet returned.

@@ -24,8 +24,10 @@ OF_LIBRARIES = [
 PROGRAMS = sorted({*ROOT.glob("examples/*.py")} - {INGEST, *OF_LIBRARIES, *ROOT.glob("examples/test_*.py")})
 EXPECTED = {
     "data_connection_cap": "1000 rows stored over at most [12] connections",
+    "data_deduplication": "1000 rows with 1000 texts; retried: True",
     "feature_flags": "price: 70.*price: 100",
     "fenced_singleton": "leader writes: True.*successor writes: True.*deposed leader writes: False",
+    "rollout_buffer": "version 6 has learnt from 24 of 24 rollouts, at most [01] versions old.*crashes: [23]",
     "serve_deploys": (
         "release 2 bills 7.*release 3 bills 14.*has crashed.*replica of release 1 bills 14.*release 4 bills 14.*"
         r"release 5 bills 10.*[1-9]\d+ requests, each billed by a live release: True"

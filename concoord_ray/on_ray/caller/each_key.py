@@ -23,9 +23,13 @@ _Resolve = Callable[[Any, Any], tuple[Any, Any]]
 class EachKey:
     """Stands for many keys of a family. It has the methods of the family's class."""
 
-    def __init__(self, family: Any, keys: Iterable[str | int] | None, options: dict[str, Any], resolve: _Resolve) -> None:
+    def __init__(
+        self, family: Any, keys: Iterable[str | int] | None, options: dict[str, Any], resolve: _Resolve
+    ) -> None:
         if isinstance(keys, (str, bytes, int)):
-            raise TypeError(f"each({keys!r}): give a list of keys, or keys(prefix=...). For one key, write family[key].")
+            raise TypeError(
+                f"each({keys!r}): give a list of keys, or keys(prefix=...). For one key, write family[key]."
+            )
         self.__family = family
         self.__keys = keys
         self.__options = options
