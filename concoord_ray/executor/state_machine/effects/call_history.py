@@ -62,6 +62,8 @@ class CallHistory:
 
     def record_unparked(self, waiter: Waiter) -> None:
         """Record the end of a wait. A call that was queued by ``max_concurrency`` is recorded when it executes."""
+        if type(waiter) is not Waiter:  # A stub, which knows no method: its object is not loaded.
+            return
         record = self._state.objects.by_id.get(waiter.object_id)
         if record is not None and (record.tasks is None or waiter.primitive is not record.tasks.call_queue):
             self._unparked.append((record.info, waiter.method, waiter.session, waiter.seq))
