@@ -30,13 +30,15 @@ _MAKES_UNSHARED = re.compile(r"deepcopy|defaultdict|Counter|bytearray|loads|asdi
 
 
 def has_growing_lookups(cls: type, functions: Iterable[FunctionType]) -> bool:
-    """Return whether a class, whose code is in ``functions``, may have a dict that adds the keys that are looked up."""
+    """Return whether a class, whose code is in ``functions``, may have a container that a lookup changes."""
     if issubclass(cls, defaultdict):
         return True
     for function in functions:
         names = {name for code in nested_code(function.__code__) for name in code.co_names}
         is_factory = any(value is defaultdict for value in variables_of(function).bound.values())  # In a dataclass.
         if is_factory or "defaultdict" in names or function.__name__ == "__missing__":
+            return True
+        if function.__name__ == "__getitem__" and may_change(function, lookups_grow=False):  # As in an LRU cache.
             return True
     return False
 
@@ -78,7 +80,7 @@ def _doubtful_value(operation: Operation, *, lookups_grow: bool) -> Value | None
     action, target = operation.action, operation.target
     if action is Action.CALL and target.steps and _ADVANCING.fullmatch(target.name):
         return target.parent
-    is_extended = action is Action.IN_PLACE and operation.arguments[0] == Value(Root.CONTAINER)
+    is_extended = action is Action.IN_PLACE and operation.arguments[0].root is Root.CONTAINER
     return target if is_extended or (action is Action.GET_ITEM and lookups_grow) else None
 
 
@@ -103,5 +105,7 @@ def _is_module_call(operation: Operation, value: Value, function: FunctionType) 
         return False
     found = function.__globals__.get(value.origin)
     for step in value.steps:
+        if isinstance(found, ModuleType) and step not in vars(found) and "__getattr__" in vars(found):
+            return True  # A submodule that is not loaded yet, such as ``np.random``.
         found = vars(found).get(step) if isinstance(found, ModuleType) else None
     return isinstance(found, ModuleType)
