@@ -96,7 +96,7 @@ class MethodFlag(IntFlag):
     NEEDS_TIME = 1 << 16
     #: Is a read that seems to write a file. Its client retries it only after a failure.
     MAY_SAVE = 1 << 17
-    #: Is a read that seems to change a value, as by filling a memo. See ``needs_log``.
+    #: Is a read that seems to change a value, as by filling a memo.
     MAY_CHANGE = 1 << 18
     #: Belongs to a built-in lock or condition, whose lock arguments are the lock objects themselves, not handles.
     SHARES_LOCKS = 1 << 19
@@ -106,17 +106,25 @@ class MethodFlag(IntFlag):
     LOSES_STATE = 1 << 24
     #: With ``LOSES_STATE``: only if a property has chosen the library's variable, and not an attribute.
     IF_SHARED = 1 << 25
+    #: Is a read that ``may_need_log``, and that its creator has checked for I/O. Its callers send it to the log.
+    NEEDS_LOG = 1 << 26
 
 
 _SHARES_LOCKS = int(MethodFlag.SHARES_LOCKS)
+_NEEDS_LOG = int(MethodFlag.NEEDS_LOG)
 _MAY_CHANGE = int(MethodFlag.MAY_CHANGE)
 _WAYS_TO_WRITE = _MAY_CHANGE | int(MethodFlag.MAY_SAVE)
 
 
 def needs_log(flags: int) -> bool:
-    """Return whether a ``@readonly`` method goes through the log, since only the leader would have its changes.
+    """Return whether a ``@readonly`` method goes through the log, since only the leader would have its changes."""
+    return flags & _NEEDS_LOG != 0
 
-    One that seems to save a file does not, since every replica would then save it.
+
+def may_need_log(flags: int) -> bool:
+    """Return whether a read seems to change a value, and not to save a file, which every replica would then do.
+
+    Without ``NEEDS_LOG``, the leader decides (``methods.stored_reads``).
     """
     return flags & _WAYS_TO_WRITE == _MAY_CHANGE
 

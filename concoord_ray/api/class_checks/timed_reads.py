@@ -21,7 +21,7 @@ from types import BuiltinFunctionType, FunctionType
 
 from concoord_ray.api.class_checks.changing_reads import changes_self, has_growing_lookups, may_change
 from concoord_ray.api.class_checks.determinism_scan import called_names, does_io
-from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.commands import MethodFlag, may_need_log
 from concoord_ray.runtime.class_members import find_definition, functions_in, is_builtin, nested_code, without_additions
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
@@ -34,7 +34,7 @@ _SAVING = re.compile(
 
 
 def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
-    """Return the flags of each read-only method, plus ``NEEDS_TIME``, ``MAY_SAVE`` and ``MAY_CHANGE`` as needed."""
+    """Return the flags of each read-only method, plus those that its code calls for."""
     reads = [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
     if not reads or is_builtin(cls):
         return {}
@@ -71,7 +71,7 @@ def _flags_of(cls: type, method: str, functions: set[FunctionType], *, lookups_g
         flags |= MethodFlag.MAY_CHANGE | (MethodFlag.MAY_SAVE if does_io(cls, method) else MethodFlag.PLAIN)
         if flags & MethodFlag.MAY_SAVE and changes_self(cls, method, {function.__name__ for function in functions}):
             flags &= ~MethodFlag.MAY_SAVE
-    return flags
+    return flags | MethodFlag.NEEDS_LOG if may_need_log(flags) else flags
 
 
 def _real_name(function: FunctionType, name: str) -> str:

@@ -25,14 +25,14 @@ from typing import Any
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
 from concoord_ray.executor.state_machine.state_machine import StateMachine
-from concoord_ray.protocol.commands import MethodFlag, needs_log
+from concoord_ray.protocol.commands import MethodFlag, may_need_log
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, sandboxed_call
 from concoord_ray.runtime.coroutines.source import has_source
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
-from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+from concoord_ray.runtime.read_only_effects import ReadEffects, ReadOnlyEffects
 
 #: These packages write logs or scratch files, or start a program only to learn about the machine.
 _HARMLESS = frozenset({"logging", "loguru", "structlog", "tempfile", "ctypes", "platform", "threadpoolctl", "uuid"})
@@ -174,7 +174,7 @@ def _is_repeated(call: CallContext) -> bool:
     info = call.effects.find_object(call.object_id)
     flags = 0 if info is None else info.methods.get(call.method, 0)
     if flags & MethodFlag.READONLY:
-        return needs_log(flags)
+        return may_need_log(flags) and type(call.effects) is not ReadEffects
     return info is not None and not isinstance(call.effects, ReadOnlyEffects)
 
 

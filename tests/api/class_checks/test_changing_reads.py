@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
-from concoord_ray.protocol.commands import needs_log
+from concoord_ray.protocol.commands import MethodFlag, needs_log
 from tests.executor.state_machine.log import Log, calling, creation, refused, result
 
 MODULE = """
@@ -88,6 +88,13 @@ def test_another_read_is_not(body: str) -> None:
     assert not is_logged(body)
 
 
+@pytest.mark.parametrize(("lookup", "expected"), [("self.rows.move_to_end(key)", True), ("self.rows.get(key)", False)])
+def test_a_lookup_is_logged_if_the_users_getitem_changes_a_value(lookup: str, *, expected: bool) -> None:
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(f"{MODULE}        return self[key]\n    def __getitem__(self, key): return {lookup}", names)
+    assert needs_log(encode_for_ensemble(concoord.replicated(names["Shop"])).methods["read"]) is expected
+
+
 @dataclass
 class Guest:
     name: str
@@ -109,6 +116,42 @@ def test_every_replica_has_the_change_even_if_the_caller_sends_a_read() -> None:
     assert refused(client.read(tickets, "issue", "Ada")) == "ProtocolViolation"
     logged = replace(calling(tickets, "issue", "Ada"), was_read=True)
     assert [result(client.ask(logged)) for _ in range(2)] == [1, 2]
+
+
+class Hook:
+    def call(self, client: Any, body: dict[str, int]) -> Any:
+        return client.post(body)
+
+
+def publish(client: Any, body: dict[str, int]) -> Any:
+    return Hook().call(client, body)
+
+
+class Echo:
+    def post(self, body: dict[str, int]) -> dict[str, int]:
+        return body
+
+
+class Exporter:
+    def _summary(self) -> dict[str, int]:
+        return {}
+
+    @concoord.readonly
+    def issue(self, client: Any) -> Any:
+        body = self._summary()
+        body["version"] = 1
+        return publish(client, body)
+
+
+def test_a_stored_read_is_logged_unless_every_replica_would_then_do_its_io() -> None:
+    client = Log().open()
+    stored = {"issue": int(MethodFlag.READONLY | MethodFlag.MAY_CHANGE)}  # As 1.0.0rc4 flags both methods.
+    tickets, exporter = (
+        result(client.ask(replace(creation(cls), methods=stored))).object_id for cls in (Tickets, Exporter)
+    )
+    assert result(client.read(exporter, "issue", Echo())) == {"version": 1}
+    assert not needs_log(stored["issue"])
+    assert refused(client.read(tickets, "issue", "Ada")) == "ProtocolViolation"
 
 
 def test_the_arguments_become_part_of_the_object() -> None:

@@ -23,10 +23,10 @@ from concoord_ray.executor.state_machine.tables.answers import CommandRefused
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
-from concoord_ray.protocol.commands import Call, ObjectInfo, needs_log, shares_locks
+from concoord_ray.protocol.commands import Call, ObjectInfo, may_need_log, shares_locks
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.lineage import are_related
-from concoord_ray.runtime.context import CallContext, executing
+from concoord_ray.runtime.context import CallContext, current, executing
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
@@ -34,10 +34,11 @@ from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, proxy_
 from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.runtime.pickling.values.unpickling import Factories
+from concoord_ray.runtime.read_only_effects import ReadEffects
 
 #: The positional and the keyword arguments of a call.
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
-#: The ``RULES_VERSION`` from which the arguments of a read that ``needs_log`` may become part of its object.
+#: The ``RULES_VERSION`` from which the arguments of a logged read may become part of its object.
 _READS_STORE_SINCE = 14
 
 
@@ -79,7 +80,7 @@ class ArgumentDecoder:
         """Return the arguments of a read."""
         if (plain := plain_arguments(call.args)) is not None:
             return plain
-        may_store = needs_log(record.info.methods.get(call.method, 0))
+        may_store = may_need_log(record.info.methods.get(call.method, 0)) and type(current().effects) is not ReadEffects
         if may_store and self._objects.effects.rules_version >= _READS_STORE_SINCE:
             return self.decode_for_write(record, call)
         classes = self._classes_of(record)
