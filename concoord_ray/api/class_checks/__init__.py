@@ -6,5 +6,6 @@
 
 ``data_flow`` reads what a function does to which expressions, ``mutations`` says which of that is a change, and
 ``references`` resolves the expressions. With these, ``shared_state`` finds changes of the user's globals, class
-attributes and defaults, and ``library_state`` finds data that would be kept in a library's.
+attributes and defaults, other than the ``cache_patterns``. ``library_state`` finds data that would be kept in a
+library's.
 """

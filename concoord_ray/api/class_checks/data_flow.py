@@ -79,6 +79,7 @@ class Value(NamedTuple):
 
 UNKNOWN = Value(Root.UNKNOWN)
 _CONTAINER = Value(Root.CONTAINER)
+COMPREHENSION = Value(Root.CONTAINER, ...)
 #: The empty slot for ``self`` beside a callable on the stack.
 _NULL = Value(Root.UNKNOWN, "NULL")
 
@@ -96,7 +97,7 @@ class Action(Enum):
     #: An operator such as ``+=``. Its result counts as the target itself.
     IN_PLACE = auto()
     CALL = auto()
-    #: A test of the target's truth, of whether it is None, or of whether it contains something.
+    #: A test of the target's truth, of whether it is None, or of whether it contains the argument.
     TEST = auto()
     RETURN = auto()
 
@@ -187,7 +188,7 @@ class _Interpreter:
         effect = dis.stack_effect(step.opcode, step.arg, jump=True)
         stack = self._stack[: max(0, len(self._stack) + effect)] + [UNKNOWN] * effect
         if step.opname == "FOR_ITER":  # A display below the iterator is that of a comprehension, and is now filled.
-            stack = [_CONTAINER if value == Value(Root.EMPTY) else value for value in stack]
+            stack = [COMPREHENSION if value == Value(Root.EMPTY) else value for value in stack]
         return _State(stack, dict(self._variables))
 
     def _execute(self, step: dis.Instruction) -> None:
@@ -211,7 +212,7 @@ class _Interpreter:
         operation = Operation(Action.CALL, callee, self._line, tuple(arguments), keywords)
         self._operations.append(operation._replace(arguments=(), keywords=None) if is_unpacking else operation)
         is_comprehension = type(callee.origin) is CodeType and callee.origin.co_name in _COMPREHENSIONS
-        self._stack.append(_CONTAINER if is_comprehension else callee.then(CALL if arguments else BARE_CALL))
+        self._stack.append(COMPREHENSION if is_comprehension else callee.then(CALL if arguments else BARE_CALL))
 
     # Each of the next four methods executes one family of instructions, and returns False for any other.
 
@@ -270,7 +271,7 @@ class _Interpreter:
             self._stack.append(self._binary(step, *self._pop(1 - effect)))
         elif op in ("IS_OP", "CONTAINS_OP"):
             left, right = self._pop(2)
-            self._record(Action.TEST, left if op == "IS_OP" else right)
+            self._record(Action.TEST, *((left,) if op == "IS_OP" else (right, left)))
             self._stack.append(UNKNOWN)
         elif op in _DISPLAYS:
             self._stack.append(_CONTAINER if self._pop(1 - effect) else Value(Root.EMPTY))

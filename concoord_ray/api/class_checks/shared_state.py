@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from concoord_ray.api.class_checks.data_flow import CALLS, Action, Operation, Root, Value
+from concoord_ray.api.class_checks.cache_patterns import maintains_cache
+from concoord_ray.api.class_checks.data_flow import Action, Operation, Root
 from concoord_ray.api.class_checks.mutations import changed_value
 from concoord_ray.api.class_checks.references import CONTAINERS, AbstractFrame, Resolver, SharedVariable
 
@@ -44,7 +45,7 @@ class SharedStateSearch:
         self._seen.add(frame.key)
         for operation in frame.operations:
             description = self._changed_variable(operation, frame)
-            if description and not _fills_cache(operation, frame.operations):
+            if description and not maintains_cache(operation, frame.operations):
                 yield SharedChange(frame.function, operation.line, description)
             if operation.action is Action.CALL and (called := self._resolver.called_frame(operation, frame)):
                 yield from self.changes_in(called)
@@ -71,32 +72,3 @@ class SharedStateSearch:
         # A library's container may hold its settings, as Matplotlib's ``rcParams`` does.
         is_plain = type(value).__module__ in ("builtins", "collections") or self._is_users(type(value))
         return shared.description if is_plain and issubclass(type(value), CONTAINERS) else ""
-
-
-def _fills_cache(store: Operation, operations: Iterable[Operation]) -> bool:
-    """Return whether an assignment fills a memo, or is like ``if MODEL is None: MODEL = load()``.
-
-    The function looks at the variable, and stores something that is neither its argument nor made from the variable.
-    """
-    is_item = store.action is Action.SET_ITEM
-    if not (is_item or store.action in (Action.SET_VARIABLE, Action.SET_ATTRIBUTE)) or len(store.arguments) <= is_item:
-        return False
-    variable, value = store.target, store.arguments[-1]
-    if _is_made_from(value, variable) or (value.root is Root.ARGUMENT and value.name not in CALLS):
-        return False
-    is_tested = any(each.action is Action.TEST and each.target == variable for each in operations)
-    if not is_item:
-        return is_tested
-    looks_up = is_tested or any(
-        (each.action, each.target) in ((Action.GET_ITEM, variable), (Action.CALL, variable.then("get")))
-        for each in operations
-    )
-    results = [each.target for each in operations if each.action is Action.RETURN]
-    is_returned = any(result in (value, Value(Root.UNKNOWN)) or _is_made_from(result, variable) for result in results)
-    return looks_up and is_returned and (value.root is Root.COMPUTED or value.name in CALLS)
-
-
-def _is_made_from(value: Value, variable: Value) -> bool:
-    if value.root is Root.COMPUTED:
-        return any(_is_made_from(operand, variable) for operand in value.origin)
-    return value._replace(steps=value.steps[: len(variable.steps)]) == variable

@@ -77,6 +77,16 @@ REFUSED = {
     "def add(self, x): REGISTRY.add(x)": "the global REGISTRY",
     "def __init__(self): self.a = DEFAULTS | def add(self, x): self.a[x] = 1": "the global DEFAULTS",
     "def claim(self, x): |  global MODEL |  if MODEL is None: MODEL = x": "the global MODEL",
+    "def add(self, x): |  if x not in TABLE: TABLE[x] = load(x)": "the global TABLE",
+    "def add(self, x): |  if x not in TABLE: TABLE[x] = list(x) |  TABLE[x].append(x)": "the global TABLE",
+    "def add(self, x): |  if x not in TABLE: TABLE[x] = {'n': 0} |  return TABLE[x]": "the global TABLE",
+    "def add(self, x): |  if x not in TABLE: TABLE[x] = load() |  TABLE[x].deposit(1)": "the global TABLE",
+    "def add(self, x, y): return TABLE.setdefault(x, y)": "the global TABLE",
+    "def add(self, x): |  if not TABLE: TABLE.update(load(x))": "the global TABLE",
+    "def add(self, x): |  if not ROWS: ROWS.extend(load()) |  return ROWS.pop()": "the global ROWS",
+    "def add(self): |  global MODEL, N |  if MODEL is None: MODEL = load() |  N += 1": "the global N",
+    "def add(self): |  global N |  if N: N = 0 |  N += 1": "the global N",
+    "def add(self, x): |  if x in TABLE: return TABLE.pop(x)": "the global TABLE",
 }
 ACCEPTED = [
     "items = [] | def __init__(self): self.items = [] | def add(self, x): self.items.append(x)",
@@ -104,6 +114,21 @@ ACCEPTED = [
     "def model(self, x): |  if x not in TABLE: TABLE[x] = load(x) |  return TABLE[x]",
     "def model(self, x): |  m = TABLE.get(x) |  if m is None: m = TABLE[x] = load(x) |  return m",
     "def fib(self, n, m={}): |  if n not in m: m[n] = self.fib(n - 1) + self.fib(n - 2) |  return m[n]",
+    "def matches(self, x): |  if x not in TABLE: TABLE[x] = load(x) |  return bool(TABLE[x].match(x))",
+    "def add(self, x): |  if x not in TABLE: TABLE[x] = load(x) |  self.total += TABLE[x]",
+    "def add(self, x): |  m = TABLE.get(x) |  if m is None: m = TABLE[x] = load(x) |  self.rows.append(m)",
+    "def squares(self, n): |  if n not in TABLE: TABLE[n] = [i * i for i in range(n)] |  return TABLE[n]",
+    "def label(self, n): |  if n not in TABLE: TABLE[n] = f'No. {n}' |  return TABLE[n]",
+    "def model(self, x): return TABLE.setdefault(x, load(x))",
+    "def get(self, x): |  if len(TABLE) > 9: TABLE.clear() |  if x not in TABLE: TABLE[x] = load(x) |  return TABLE[x]",
+    "def get(self, x): |  if x not in TABLE: del TABLE[next(iter(TABLE))]; TABLE[x] = load(x) |  return TABLE[x]",
+    "def predict(self, x): |  global MODEL, N |  if MODEL is None: MODEL = load(); N = load() |  return MODEL(N(x))",
+    "m = None | def predict(self, x): |  if self.m is None: Cart.m = load() |  return self.m(x)",
+    "def predict(self, x): |  if not hasattr(Cart, 'm'): Cart.m = load() |  return self.m(x)",
+    "def rate(self, x): |  if not TABLE: TABLE.update(load('rates')) |  return TABLE[x]",
+    "def rate(self, x): |  if not TABLE: |   for row in load(): TABLE[row.name] = row |  return TABLE[x]",
+    "def rate(self, x): |  global N |  if not N: ROWS.extend(load()); N = 1 |  return ROWS[x]",
+    "def run(self, x): |  if 'm' not in TABLE: TABLE['m'] = load() |  self.y = TABLE['m'].predict(x)",
 ]
 
 
