@@ -39,6 +39,7 @@ nav:
   - docs/tutorial.md
   - docs/service.md
   - docs/examples.md
+  - docs/pitfalls.md
   - Build an application:
       - docs/objects.md
       - docs/ready-made.md
