@@ -108,7 +108,7 @@ def cancel_call(call: str, *, ensemble: str | None = None) -> str:
                 concoord.cancel_call(call.id)
         ```
     """
-    found = re.fullmatch(r"([0-9]{1,18}):(q?)([0-9]{1,18})", call.strip()) if isinstance(call, str) else None
+    found = re.fullmatch(r"([0-9]{1,18}):(q?)([0-9]{1,18})", str(call).strip())
     if found is None:
         raise ConfigurationError(f"{quoted(call)} is not the id of a call, such as '3:17'. 'concoord ps' lists them.")
     object_id, queued, number = found.groups()

@@ -24,7 +24,7 @@ def metrics_patches(metrics: Any) -> Iterator[Patch]:
 def _recording(kind: Any, real: Callable[..., None]) -> Callable[..., None]:
     """Wrap a method of a metric, so that it also passes its measurement to the running call's effects."""
     parameter = inspect.signature(real).parameters.get("value")  # A test's mock has none.
-    default = None if parameter is None else parameter.default
+    default: Any = None if parameter is None else parameter.default
 
     @functools.wraps(real)
     def record(self: Any, *args: Any, **kwargs: Any) -> None:

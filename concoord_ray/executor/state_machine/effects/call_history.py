@@ -93,7 +93,10 @@ class CallHistory:
         self.ended.clear()
         by_id |= _group(by_id.pop(0, []), "object_id")
         for object_id, calls in by_id.items():
-            totals = self._totals[object_id] = self._totals.pop(object_id, None) or CallTotals()
+            if object_id not in self._totals:
+                self._totals[object_id] = CallTotals()
+            self._totals.move_to_end(object_id)
+            totals = self._totals[object_id]
             n_errors = _count_errors(calls)
             totals.n_calls += len(calls)
             totals.n_errors += n_errors

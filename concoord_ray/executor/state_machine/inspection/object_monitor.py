@@ -106,7 +106,8 @@ class ObjectMonitor:
             return self._swept.sums.get(info.object_id, {})
         total: Figures = {}
         records = self._state.keyed_objects.with_members(info.object_id)
-        for figures in self._measuring(list, map(self._reader.measure, records)):
+        measured: list[Figures] = self._measuring(list, map(self._reader.measure, records))
+        for figures in measured:
             add_figures(total, figures)
         return total
 
