@@ -40,7 +40,7 @@ def test_a_handle_claims_only_the_protocols_that_work() -> None:
     family = cls.options(name="inspectors").keyed()
     assert not inspect.isawaitable(handle)
     assert protocols_of(handle) == protocols_of(handle.look) == set()
-    assert protocols_of(family) == {"Container"}
+    assert protocols_of(family) == {"Container", "Sized"}
     assert handle.look(handle, family) == (set(), False)
 
 

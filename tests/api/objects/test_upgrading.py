@@ -992,9 +992,10 @@ def test_the_advice_for_an_edited_class_spares_a_namesake_in_the_default_ensembl
     for ensemble in (None, "other"):
         old.options(name="till", ensemble=ensemble).remote().spend(900)
     new = release(BUDGET, "return self.n_words", "return -self.n_words").Budget
-    with pytest.warns(concoord.EditedClassWarning) as caught:
-        till = new.options(name="till", ensemble="other", get_if_exists=True).remote()
-    (advised,) = re.findall(r"concoord\.upgrade\(.*?\)", str(caught[0].message))
+    till = new.options(name="till", ensemble="other", get_if_exists=True).remote()
+    with pytest.raises(concoord.ObjectExists) as caught:
+        till.show()
+    (advised,) = re.findall(r"concoord\.upgrade\(.*?\)", str(caught.value))
     exec(advised, {"concoord": concoord, "Budget": new})
     assert (till.show(), concoord.get("till").show()) == ((-900, 900), (900, 900))
 
