@@ -75,6 +75,11 @@ class LocalTaskRef(LocalRef):
             _settle(future, ray.exceptions.TaskCancelledError())
 
     @override
+    def read(self) -> Any:
+        self._future.result()  # This raises the task's error.
+        return self.copy_of_result()
+
+    @override
     def copy_of_result(self) -> Any:
         return self._future.result()
 
