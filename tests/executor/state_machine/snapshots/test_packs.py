@@ -22,6 +22,7 @@ from concoord_ray import objects
 from concoord_ray.executor.state_machine.snapshots import packs, snapshot
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import Group, Record, Suspension
+from concoord_ray.executor.state_machine.tables.upgrade_history import UpgradeHistory
 from concoord_ray.executor.state_machine.user_code.user_code import Library
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -31,6 +32,7 @@ from concoord_ray.protocol.sandboxing import Sandboxing
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import assign_number, number_of
+from concoord_ray.runtime.pickling.digests.object_settings import NO_SETTINGS_HISTORY
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import state_of
 from tests.executor.state_machine.log import Client, Log, calling, creation, result
 
@@ -247,7 +249,9 @@ OTHER_VALUES: dict[type, dict[str, Any]] = {
         "timer_failure": TimerFailure(1, 2.0, "another"),
         "migrations": (b"id",),
         "suspension": Suspension(Outcome.REFUSED, b"", runs_releases=True),
+        "history": UpgradeHistory(past=(b"id",)),
         "max_concurrency": 2,
+        "settings_history": NO_SETTINGS_HISTORY.adding(replaced=[("value", "2")], requested=[("value", "3")]),
         "created_ns": 17,
         "creator": Creator("another"),
         "sandboxing": Sandboxing(" JST-9", is_strict=True),

@@ -55,7 +55,8 @@ def test_keys_know_their_names_and_are_found_without_being_created(client: Clien
     notes = family(client, Note)
     client.create(Counter, name="no key")
     assert [ask(client, notes, key, "whose") for key in (1, 2, 3)] == [1, 2, 3]
-    assert [result(client.read(notes, CONTAINS, key)) for key in (1, "1", 4)] == [True, False, False]
+    assert [result(client.read(notes, CONTAINS, key)) for key in (1, 4)] == [True, False]
+    assert isinstance(error(client.read(notes, CONTAINS, "1")), TypeError)
     read_page = partial(list_page, client.log.machines[0].objects)
     assert [key for _, key in list_all(read_page, ListObjects(family=notes))] == list("123")
     assert isinstance(error(client.ask(calling(id_of(client.log, "no key"), CONTAINS, 1))), AttributeError)
