@@ -23,6 +23,7 @@ import os
 import pickle
 import reprlib
 import sys
+import threading
 import uuid
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from itertools import islice, zip_longest
@@ -57,6 +58,7 @@ logger = logging.getLogger(__name__)
 Item = TypeVar("Item")
 Key = TypeVar("Key", bound=Hashable)
 
+_loading = threading.Lock()
 _CLASS_NAME = "DurableMap"
 #: How often a caller fetches the outcomes so far.
 _POLL_S = 0.5
@@ -313,9 +315,14 @@ def _check_callable(function: Any, *, is_pool: bool) -> None:
         )
 
 
-@functools.cache
 def _object_module() -> Any:
-    """Load ``map_object`` as a user module, so that its class is sent by value, checked and upgraded as usual."""
+    """Return ``map_object`` as a user module, so that its class is sent by value, checked and upgraded as usual."""
+    with _loading:  # The classes of a second copy would have no importable names.
+        return _load_object_module()
+
+
+@functools.cache
+def _load_object_module() -> Any:
     spec: Any = importlib.util.spec_from_file_location(MAP_MODULE, Path(__file__).with_name("map_object.py"))
     module = sys.modules[MAP_MODULE] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)

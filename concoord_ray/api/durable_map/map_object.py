@@ -410,6 +410,7 @@ class MapOfChunks:
         items are unfinished. This runs as the upgrade's ``migrate``, so ``self.signature`` is already the new
         function's, and an error undoes the upgrade.
         """
+        self._pool.__class__ = _ActorPool  # An upgrade misses it if its saved class has no importable name.
         has_failed = self._failures or self._pool_failure or self._pool.unflushed
         drops_items = bool(has_failed or self.progress.n_waiting or self._was_stopped or redo)
         if self.known_source() is None:  # An earlier release has begun the last run, and has not kept these up to date.
