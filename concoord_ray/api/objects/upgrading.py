@@ -231,7 +231,7 @@ def _with_options(cls: Any) -> ClassWithOptions:
     if decorated is None and isinstance(cls, type):
         if is_library_class(cls, caller="") and not goes_by_value(cls):
             cls = empty_subclass(cls)
-        check_class(cls, "refuse")
+        check_class(cls, "refuse", may_share=True)  # The object may have had shared variables all along.
     return decorated or ClassWithOptions(cls, {})
 
 
