@@ -78,7 +78,7 @@ class Expiring(Protocol):
         """End a grant whose ``ttl`` has expired. Return the amount that its holder may still try to release."""
 
 
-@stored("Expiries")
+@stored("Expiries", version=2)
 class Expiries(Primitive):
     """The ``ttl`` alarms and the expired grants of one lock or semaphore.
 

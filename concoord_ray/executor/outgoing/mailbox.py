@@ -108,7 +108,7 @@ class Sender(Protocol):
         """Add a call to the digests by which replicas and replays are compared."""
 
 
-@stored("CallRef", version=2)
+@stored("CallRef", version=3)
 class CallRef(Ref):
     """The ref of a call of a replicated object. Only the object that has made the call can use it."""
 
@@ -318,7 +318,7 @@ class _TimeLimit(Primitive):
         self._mailbox.send_cancel(self._mailbox.calls[self._seq].ref, timed_out=True)
 
 
-@stored("Mailbox")
+@stored("Mailbox", version=2)
 class Mailbox(AlwaysPicklable):
     """The open calls of one object, in the order in which they were made."""
 
