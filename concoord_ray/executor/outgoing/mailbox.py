@@ -48,8 +48,8 @@ from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import RefResult, ResultKind
 from concoord_ray.protocol.result_pieces import ReceivedPieces, add_piece, next_offset
 from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Alarm, AlwaysPicklable, Primitive, StoresTimes, current
-from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, task_error
 from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.exceptions import error_text, load_exception
@@ -178,15 +178,15 @@ class CallRef(Ref):
 
     def _gather_behind(self, future: Any) -> Any:
         """Return the ``gather`` that alone reads this future of the ref, or the task of its ``.aio()``; or None."""
-        for callback in asyncio_private.waking_callbacks(future) if self.is_direct else ():
+        for callback in coroutines.waking_callbacks(future) if self.is_direct else ():
             task = getattr(callback, "__self__", None)
             if task is not self and len(getattr(task, "frames", ())) == 1:  # It runs no code but ``.aio()`` itself.
-                return asyncio_private.owning_gather(task)
-        return asyncio_private.owning_gather(future)
+                return coroutines.owning_gather(task)
+        return coroutines.owning_gather(future)
 
     def claim_if_gathered(self, gathered: Any) -> None:
         """Claim the result, or give it back if its ``gather`` has failed or was cancelled, and so has discarded it."""
-        if not gathered.cancelled() and asyncio_private.state_of(gathered).exception is None:
+        if not gathered.cancelled() and coroutines.state_of(gathered).exception is None:
             self._claim()
         elif self.is_unclaimed and (self.is_direct or _is_builtin(self.source.calls[self.seq].handle)):
             self.discard_futures()
@@ -201,7 +201,7 @@ class CallRef(Ref):
             n_expected = _ONE_REFERENCE + (self._waiting[index] is self._shared)
             if sys.getrefcount(self._waiting[index]) > n_expected or self._waiting[index].wakes_other_than(self):
                 return None
-            count += (self._waiting[index].ref is self) + len(asyncio_private.waking_callbacks(self._waiting[index]))
+            count += (self._waiting[index].ref is self) + len(coroutines.waking_callbacks(self._waiting[index]))
         return count
 
     def discard_futures(self) -> None:

@@ -37,6 +37,7 @@ from types import CoroutineType, FunctionType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from concoord_ray.runtime.coroutines.asyncio_private import owning_gather, state_of, waking_callbacks
     from concoord_ray.runtime.coroutines.call_queue import CallQueue, QueuedCall
     from concoord_ray.runtime.coroutines.frames import Frame
     from concoord_ray.runtime.coroutines.later_uses import Arguments, LaterUse, uses_after
@@ -57,6 +58,9 @@ if TYPE_CHECKING:
 #: The module of each name that the state machine uses. They are imported lazily, since importing asyncio would slow
 #: down the start of every executor.
 _MODULES = {
+    "owning_gather": "asyncio_private",
+    "state_of": "asyncio_private",
+    "waking_callbacks": "asyncio_private",
     "Callback": "loop",
     "running": "loop",
     "CallQueue": "call_queue",
@@ -95,12 +99,15 @@ __all__ = [
     "cancel_for_other_python",
     "drop_unpicklable",
     "is_task_or_pending_future",
+    "owning_gather",
     "reducer_of",
     "running",
     "runs_older_code",
+    "state_of",
     "stays_in_older_code",
     "task_of",
     "uses_after",
+    "waking_callbacks",
     "with_awaited",
     "with_dependants",
 ]
