@@ -167,7 +167,13 @@ class Family(Protocol[T_co]):
         """Return an iterator over the keys that have an object, oldest first.
 
         The keys are read in pages, and none is repeated. A key whose object is created or deleted during the iteration
-        may be missing. With ``prefix``, only the string keys that start with it are listed.
+        may be missing.
+
+        Args:
+            prefix: If given, only the string keys that start with it are listed.
+
+        Returns:
+            An iterator for ``for`` and ``async for``.
         """
         ...
 

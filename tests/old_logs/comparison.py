@@ -40,6 +40,8 @@ CORE = (
     "rounds",
     "size",
 )
+#: An attribute that leads to the whole state machine, and one that only said whether a deleted warning was printed.
+IGNORED = "effects", "_has_warned"
 MISSING = object()
 
 
@@ -67,7 +69,7 @@ def parts_of(value):
     for name, attribute in sorted(attributes.items()):
         default = getattr(kind, name, MISSING) if kind.__module__.startswith("concoord_ray") else MISSING
         is_default = type(default) is type(attribute) and type(default) in (*PLAIN, tuple) and default == attribute
-        if not is_default and name != "effects":  # That leads to the whole state machine.
+        if not is_default and name not in IGNORED:
             parts.append((name, attribute))
     return parts
 

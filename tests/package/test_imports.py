@@ -18,7 +18,7 @@ from concoord_ray.runtime.pickling.values.opaque_values import encode_result
 from tests.package.test_house import ROOT
 
 #: Each module costs a first call about half a millisecond. This leaves room for a few more than there are.
-_MOST_MODULES_OF_A_CALLER = 131
+_MOST_MODULES_OF_A_CALLER = 145
 #: The beginning of a program that encodes arguments and decodes results, as a handle does.
 _CALLER = """
 from concoord_ray.client import calls

@@ -26,7 +26,7 @@ def test_a_key_comes_back_from_the_name_of_its_object(key: str | int, text: str)
 
 @pytest.mark.parametrize("key", [True, 1.0, None, b"a", "\ud800"])
 def test_other_values_are_no_keys(key: object) -> None:
-    with pytest.raises((TypeError, ValueError), match=r"write str\(key\)|surrogates"):
+    with pytest.raises((TypeError, ValueError), match=r"write (str|int)\(key\)|surrogates"):
         text_of_key(key)
 
 

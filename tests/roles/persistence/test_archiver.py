@@ -158,6 +158,7 @@ def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived
         archived.add(1)
         within_ns = right_ns()
         archived.flush()
+        until(lambda: "by 691,200.0 s" in "".join(clock_notices(archived.ensemble.directory().members)), PATIENCE_S)
         archived.add(1)
     archived.add(38)
     after_ns = time.time_ns()
@@ -166,7 +167,6 @@ def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived
     assert archived.count_in(state_at(archived.chain, after_ns)) == 80
     with pytest.raises(ConfigurationError, match="is ambiguous"):
         state_at(archived.chain, within_ns)
-    until(lambda: "by 691,200.0 s" in "".join(clock_notices(archived.ensemble.directory().members)), PATIENCE_S)
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from concoord_ray.api.ensembles.status_warnings import clock_notices
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, OutcomeUnknown, QuorumLost
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import with_environment
 from concoord_ray.on_ray.handover import driver_exit
@@ -207,7 +208,9 @@ def test_a_driver_that_exits_in_an_outage_warns_of_no_loss(
     archived: Archived, store: Store, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = archived.ensemble.client
-    monkeypatch.setattr(driver_exit, "connections", lambda: [Mock(client=client, plan=Plan.of(client.boot))])
+    connection = Mock(client=client, plan=Plan.of(client.boot), directory=client.directory)
+    type(connection).may_lose_calls = EnsembleConnection.may_lose_calls
+    monkeypatch.setattr(driver_exit, "connections", lambda: [connection])
     monkeypatch.setattr(driver_exit, "_is_gcs_gone", lambda _: False)
     archived.add(1)
     store.refuse()
