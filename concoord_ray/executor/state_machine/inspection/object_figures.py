@@ -67,10 +67,10 @@ class FigureReader:
             read = self._readers[cls] = _find_reader(record)
         if read is None:
             return {} if record.tasks is None else self._waiters(record)
-        try:
-            return read(self, record.instance)
-        except (AttributeError, TypeError):  # A user's subclass has not initialized the attributes, or has reused them.
-            return {}
+        try:  # A message cannot carry an integer above 64 bits, such as a sum of "unlimited" permits.
+            return {name: float(value) for name, value in read(self, record.instance).items()}
+        except (AttributeError, LookupError, OverflowError, TypeError, ValueError):
+            return {}  # No float is that large, or a user's subclass lacks the attributes, or has reused them.
 
     def forget_deleted(self) -> None:
         """Drop what is known of the queues that no longer exist."""

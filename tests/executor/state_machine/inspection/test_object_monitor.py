@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
 import pytest
 from ray.util import metrics
 
 import concoord_ray as concoord
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.inspection import object_monitor
-from concoord_ray.objects import Counter, Election, LifoQueue, Lock, Map, PriorityQueue, Queue, WorkQueue
+from concoord_ray.objects import Counter, Election, LifoQueue, Lock, Map, PriorityQueue, Queue, Semaphore, WorkQueue
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.protocol.monitoring import OTHERS, SurveyResult
+from tests.executor.state_machine.families.test_families import family, of_key
 from tests.executor.state_machine.log import SECOND_NS, Client, Log, calling
 
 
@@ -236,3 +239,16 @@ def test_inspect_has_the_last_calls_without_their_arguments(concoord_local: Any)
     concoord_local.expire_session()
     (call,) = concoord.inspect("maps['b']").last_calls
     assert call == calls[1]
+
+
+@pytest.mark.parametrize(
+    ("value", "total"), [(sys.maxsize, 3 * sys.maxsize), (10**400, 0)], ids=["maxsize", "no float"]
+)
+def test_unlimited_permits_fit_into_a_survey(client: Client, survey: Surveyor, value: int, total: int) -> None:
+    permits = family(client, Semaphore, value)
+    for key in range(3):
+        client.ask(of_key(permits, key, "acquire"))
+    findings = survey()
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(findings), type=SurveyResult) == findings
+    (row,) = findings.overview.objects
+    assert row.figures.get("permits", 0) == pytest.approx(total)
