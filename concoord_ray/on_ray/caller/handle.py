@@ -934,6 +934,7 @@ class _FamilyHandle(Handle[Any]):
     """The handle of a family. To type checkers it is a ``Family``."""
 
     __iter__ = None  # Otherwise ``for`` would try the keys 0, 1, 2 and so on for ever.
+    __reversed__ = None  # Otherwise ``reversed`` would make up the keys below the length.
 
     def __repr__(self) -> str:
         where = list(self._info.ensembles) or self._ensemble_name

@@ -51,6 +51,11 @@ def test_keys_are_counted_and_filtered(tenants: Any) -> None:
         tenants.keys(prefix=1)
 
 
+def test_a_family_with_a_length_is_no_sequence(tenants: Any) -> None:
+    with pytest.raises(TypeError, match="not reversible"):
+        reversed(tenants)
+
+
 def test_each_key_has_its_result_or_its_error(tenants: Any) -> None:
     results = {key: (value, error) for key, value, error in tenants.each().bill(2, times=3)}
     value, error = results.pop("broke")
