@@ -9,7 +9,18 @@ from concoord_ray.errors import OtherVersion, OutcomeUnknown
 from concoord_ray.protocol import version_compatibility
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.client_messages import Leading, NotLeader
-from concoord_ray.protocol.commands import About, Call, Command, Delete, Flush, Help, ObjectInfo
+from concoord_ray.protocol.commands import (
+    About,
+    Call,
+    CancelCall,
+    Command,
+    Delete,
+    Flush,
+    Help,
+    ListFigures,
+    ObjectInfo,
+    Reinstate,
+)
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, Addition, addition_in, is_older
 from tests.client.test_call_lifecycle import Process
 from tests.support.roles import Sent
@@ -51,6 +62,24 @@ def test_an_addition_is_sent_only_to_a_release_that_has_it(process: Process, com
     process.receive(OURS)
     begun(process, command)
     assert process.commands() == [(3, command)]
+
+
+@pytest.mark.parametrize(
+    ("command", "feature"),
+    [
+        (Reinstate("hits", 1, b"", None, replaces=True, saved_ns=1), r"restore\(replace=True\)"),
+        (CancelCall(1, 1), "cancel_call"),
+        (ListFigures(), "The figures of objects"),
+    ],
+)
+def test_1_0_0rc4_is_sent_no_repair_but_still_a_copy(sent: Sent, command: Command, feature: str) -> None:
+    process = Process(sent)
+    process.receive(Leading("1.0.0rc4", "1.0.0rc3"))
+    with pytest.raises(OtherVersion, match=rf"{feature} needs .* has 1\.0\.0rc4"):
+        begun(process, command).result()
+    copy = Reinstate("hits", 1, b"", None)
+    begun(process, copy)
+    assert process.commands() == [(2, copy)]
 
 
 @pytest.mark.parametrize("command", [Delete(1), Delete(1, keeps_name=True)])

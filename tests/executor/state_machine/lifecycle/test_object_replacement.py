@@ -13,6 +13,7 @@ from concoord_ray.executor.state_machine.core.replies import refuse
 from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock, Map, Queue, RWLock, Semaphore, WorkQueue
+from concoord_ray.protocol.applied import Audited
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import CallKey, CloseSession, Delete, Reinstate, Resume
@@ -20,7 +21,8 @@ from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.families.test_families import family, of_key
 from tests.executor.state_machine.lifecycle.test_reinstate import restart
-from tests.executor.state_machine.log import Client, Handle, Log, calling, error, refused, result
+from tests.executor.state_machine.log import Client, Handle, Log, calling, describe, error, refused, result
+from tests.executor.state_machine.quarantine.test_quarantine import JudgedLog
 
 
 def saved(log: Log, name: str, to: str = "") -> Reinstate:
@@ -300,3 +302,27 @@ def test_data_that_do_not_load_lose_nothing(
     else:
         restored, added = run(command, calling(fragile, "add"), faults=(fault,))
         assert (refused(restored), result(added)) == ("Quarantined", 2)
+
+
+def test_a_restore_in_place_is_one_audit_line_and_a_refused_one_is_none(client: Client) -> None:
+    client.create(Counter, name="hits")
+    client.create(Lock, name="lock")
+    for to, expected in (("hits", ["restore in place of 'hits'"]), ("lock", [])):
+        client.ask(saved(client.log, "hits", to))
+        assert [line.text.partition(", by ")[0] for line in client.log.applied.events_of(Audited)] == expected
+
+
+def test_an_object_with_retained_calls_is_refused_and_loses_none() -> None:
+    log = JudgedLog()
+    client = log.open()
+    hits = client.create(Counter, name="hits")
+    command = saved(log, "hits")
+    client.call(hits, "increment")
+    log.replay_with_fault(hits, len(log.batches) - 1)
+    refusal = client.ask(command)
+    assert refused(refusal) == "Quarantined"
+    assert "answered calls that it has yet to replay" in describe(refusal)
+    result(client.ask(Resume(hits)))
+    assert client.call(hits, "getvalue") == 1
+    result(client.ask(command))
+    assert client.call(hits, "getvalue") == 0
