@@ -761,6 +761,8 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     replaces: bool = False
     #: With ``replaces``: the ensemble time of that state. The object's idempotency keys from after it are dropped.
     saved_ns: int = 0
+    #: With ``replaces``: the idempotency keys of that state, as ``KeyTable.export`` encodes them.
+    used_keys: bytes = b""
 
 
 # Outgoing calls. Ray jobs are named as in ``Creator``, and ``protocol.outgoing`` defines the replies.

@@ -51,6 +51,7 @@ ADDITIONS: dict[str, Addition] = {
     "Upgrade.release": Addition("1.0.0rc5", "upgrade(release=)"),
     "Reinstate.replaces": Addition("1.0.0rc5", "restore(replace=True)"),
     "Reinstate.saved_ns": Addition("1.0.0rc5", ""),
+    "Reinstate.used_keys": Addition("1.0.0rc5", ""),
     "ReadResult": Addition("1.0.0rc5", "A result above max_frame_bytes"),
     "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes this, and the next.
     "CancelCall": Addition("1.0.0rc5", "cancel_call"),

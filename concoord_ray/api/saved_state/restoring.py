@@ -185,15 +185,18 @@ def _restore_command(saved: SavedState, name: str, to: str, plan: Plan, *, repla
         if quarantine.object_id in copied_ids:
             raise Quarantined(f"{then}, {quarantine} Nothing was restored. Choose a time before that.")
     command = machine.export_for_restore(info, to, plan.ensemble)
+    if replace:  # Another object's idempotency keys say nothing about the restored state, however old they are.
+        saved_ns = machine.state.clock.time_ns if to == name else -1
+        command = msgspec.structs.replace(command, replaces=True, saved_ns=saved_ns)
+    else:
+        command = msgspec.structs.replace(command, used_keys=b"")
     max_bytes = plan.config.max_payload_bytes
-    if len(command.group) > max_bytes:  # ``group`` is the pickled state.
+    if (size_bytes := len(command.group) + len(command.used_keys)) > max_bytes:  # ``group`` is the pickled state.
         raise FrameTooLarge(
-            f"{name!r} has {len(command.group)} bytes, and at most {max_bytes} fit into a command. Nothing was "
+            f"{name!r} has {size_bytes} bytes, and at most {max_bytes} fit into a command. Nothing was "
             f"changed. Start a second ensemble with {advise('recover', 'other', source=...)}, and copy from there. "
             f"Give it the backup; or the archive's URL with /{plan.name} at its end, and the same at= (--at)."
         )
-    if replace:
-        return msgspec.structs.replace(command, replaces=True, saved_ns=machine.state.clock.time_ns)
     return command
 
 

@@ -13,10 +13,11 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
 
 import msgspec
+from msgspec.structs import replace
 
 from concoord_ray.protocol.commands import CallKey, Outcome
 from concoord_ray.runtime.pickling.references import mentions_objects
@@ -113,6 +114,25 @@ class KeyTable:
         replaced = set(object_ids)
         keys = [used for used in self if used.object_id not in replaced]
         keys += (used for used in source if used.object_id in replaced)
+        self._replace_all(keys)
+
+    def export(self, object_ids: Iterable[int]) -> bytes:
+        """Encode the keys of these objects for ``restore``. Large results are left out, as if they were evicted."""
+        keys = (used for object_id in object_ids for used in self._by_object.get(object_id, {}).values())
+        return msgspec.msgpack.encode([replace(used, payload=None) if used in self._large else used for used in keys])
+
+    def restore(self, exported: bytes, new_ids: Mapping[int, int], shift_ns: int) -> None:
+        """Add the exported keys that are missing here, under the objects' new ids, and ``shift_ns`` later."""
+        saved = msgspec.msgpack.decode(exported, type=list[UsedKey])
+        missing = [
+            replace(used, object_id=new_ids[used.object_id], used_at_ns=used.used_at_ns + shift_ns)
+            for used in saved
+            if used.object_id in new_ids and self.find(new_ids[used.object_id], used.key) is None
+        ]
+        if missing:
+            self._replace_all([*self, *missing])
+
+    def _replace_all(self, keys: list[UsedKey]) -> None:
         self.forget(list(self._by_object))
         for used in sorted(keys, key=attrgetter("used_at_ns")):
             self.add(used)

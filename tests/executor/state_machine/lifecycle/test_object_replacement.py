@@ -203,6 +203,26 @@ def test_only_the_idempotency_keys_of_undone_calls_are_dropped(client: Client) -
     assert [pay("kept"), pay("undone"), client.call(total, "getvalue")] == [1, 2, 2]
 
 
+@pytest.mark.parametrize("loss", ["a deletion", "an earlier restore", "another ensemble"])
+def test_a_restored_call_is_not_repeated_although_its_idempotency_key_was_lost(client: Client, loss: str) -> None:
+    def pay(order: str) -> int:
+        return int(result(client.ask(replace(of_key(tenants, 1, "increment"), key=CallKey(order, b"")))))
+
+    tenants = family(client, Counter)
+    pay("first")
+    too_early = saved(client.log, "all[1]")
+    pay("second")
+    command = saved(client.log, "all[1]")
+    if loss == "a deletion":
+        client.ask(Delete(tenants + 1))
+    elif loss == "an earlier restore":
+        put_back(client, too_early)
+    else:
+        command = replace(command, time_ns=command.saved_ns)
+    put_back(client, command)
+    assert [pay("first"), pay("second"), pay("third")] == [1, 2, 3]
+
+
 class Worker:
     def __init__(self, queue: Any) -> None:
         self.queue = queue
