@@ -37,7 +37,7 @@ def installed(requirements: str) -> list[Path]:
         ("pydantic==2.12.5", "pydantic==2.13.5", dict.fromkeys(["Orders", "Gifts", "Drafts", "Map"], "nothing")),
         ("pydantic==2.13.5", PRESENT, {"Orders": "nothing", "Drafts": "force", "Map": "nothing"}),
         ("pydantic==2.11.10", PRESENT, {"Orders": "nothing", "Gifts": "upgrade", "Drafts": "force", "Map": "nothing"}),
-        ("pydantic==2.9.2", PRESENT, {"Orders": "upgrade", "Gifts": "upgrade", "Drafts": "upgrade", "Map": "force"}),
+        ("pydantic==2.9.2", PRESENT, {"Orders": "upgrade", "Gifts": "upgrade", "Drafts": "upgrade", "Map": "upgrade"}),
         ("attrs==22.2.0", PRESENT, {"Parcels": "nothing"}),
         ("numpy==1.26.4 pandas==2.2.3", PRESENT, {"Vectors": "upgrade", "Frames": "nothing"}),
     ],

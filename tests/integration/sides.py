@@ -26,7 +26,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.api.operations import draining
 from concoord_ray.on_ray.cluster import named_actors
-from concoord_ray.on_ray.cluster.records import gcs, gcs_entries
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.ray_private.worker import log_file_stem
 from tests.integration.waiting import until
 
@@ -396,6 +396,8 @@ def shut_down_patiently() -> None:
 
 
 def undo_drain() -> None:
+    from concoord_ray.on_ray.cluster.records import gcs_entries  # The oldest release lacks it.
+
     gcs_entries.mark_drained(draining.find_node(None), is_drained=False)
 
 

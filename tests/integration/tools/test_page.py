@@ -154,7 +154,10 @@ def test_a_call_without_a_caller_is_shown_with_the_command_that_cancels_it(brows
         ray.get(ref, timeout=PATIENCE_S)
     browser.open(url)
     (command,) = until(lambda: browser.texts(".orphan code"))
-    assert concoord.cancel_call(command.removeprefix("concoord cancel-call ")) == "Door.knock"
+    call = command.removeprefix("concoord cancel-call ")
+    with pytest.raises(concoord.SessionExpired):  # The killed session was this process's own.
+        concoord.cancel_call(call)
+    assert concoord.cancel_call(call) == "Door.knock"
     until(lambda: not browser.texts(".orphan"))
 
 
