@@ -49,6 +49,12 @@ _OF_DATACLASS = frozenset(
 )
 _DATACLASS_OPTIONS = "init", "repr", "eq", "order", "unsafe_hash", "frozen"
 _FIELD_OPTIONS = "name", "type", "default", "default_factory", "init", "repr", "hash", "compare", "metadata", "kw_only"
+#: The options of a field of attrs, and the attributes that attrs derives from its fields.
+_ATTRS_OPTIONS = (
+    *("name", "alias", "type", "default", "converter", "validator", "on_setattr", "metadata"),
+    *("init", "kw_only", "repr", "hash", "eq", "eq_key", "order", "order_key"),
+)
+_OF_ATTRS = frozenset({"__attrs_attrs__", "__attrs_own_setattr__", "__attrs_props__", "__match_args__"})
 
 #: A way to read a function: returns the text to hash for its bytecode.
 _Reader = Callable[[CodeType], str]
@@ -130,7 +136,7 @@ class _WrittenGraph(CodeGraph):
 
 
 def _class_content(cls: type) -> list[Any]:
-    """Return the values to hash for a class, without what ``@dataclass`` and pydantic have derived from them."""
+    """Return the values to hash for a class, without what ``@dataclass``, attrs and pydantic have derived from them."""
     members = members_to_hash(cls)
     if has_schema(cls):
         members = {name: member for name, member in members.items() if not _is_of_pydantic(name, member)}
@@ -141,6 +147,12 @@ def _class_content(cls: type) -> list[Any]:
         members["__dataclass_fields__"] = [_options_of(field, options) for field in fields]
         members["__dataclass_params__"] = _options_of(vars(cls)["__dataclass_params__"], _DATACLASS_OPTIONS)
         members = {name: member for name, member in members.items() if not _is_generated(cls, name, member)}
+    if "__attrs_attrs__" in vars(cls):
+        generated = [name for name, member in members.items() if _is_of_attrs(name, member)]
+        members = {name: member for name, member in members.items() if name not in generated}
+        fields = vars(cls)["__attrs_attrs__"]
+        members["__attrs_attrs__"] = [[getattr(field, name, None) for name in _ATTRS_OPTIONS] for field in fields]
+        members["__attrs_props__"] = sorted(_OF_DATACLASS.intersection(generated))  # These show the class's options.
     names = sorted(members)
     return [name_of(cls), type(cls), cls.__bases__, names, *map(members.__getitem__, names)]
 
@@ -153,6 +165,13 @@ def _is_of_pydantic(name: str, member: Any) -> bool:
     """Return whether pydantic has added a member to a class. A wrapper around the user's method is not such a one."""
     functions = list(functions_in(member))
     return all(_package_of(function) == "pydantic" for function in functions) if functions else name in _OF_PYDANTIC
+
+
+def _is_of_attrs(name: str, member: Any) -> bool:
+    """Return whether attrs has generated or added a member of a class."""
+    if type(member) is not FunctionType:
+        return name in _OF_ATTRS
+    return member.__code__.co_filename.startswith("<attrs generated") or _package_of(member) == "attr"
 
 
 def _is_generated(cls: type, name: str, member: Any) -> bool:
