@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class ProcessStat(NamedTuple):
-    """What the kernel reports about a process."""
+    """The kernel's status of a process."""
 
     #: A letter, such as "R" for runnable, "S" for sleeping or "T" for stopped.
     state: str

@@ -1,4 +1,4 @@
-"""What an upgrade says about its code, and what an ensemble says about the code that an object has had.
+"""Descriptions of the code that an upgrade sends, and of the code that an object has.
 
 A **part** is a piece of code that is versioned by itself: the object's class, a class of its stored values
 ("module:Class"), or the initial value of a variable that its code mutates ("module:NAME"). Two versions of a part are

@@ -1,4 +1,4 @@
-"""What an executor observes of its objects, for the metrics, ``concoord web``, ``ps`` and ``inspect``. None is saved.
+"""The figures and last calls of objects, for the metrics, ``concoord web``, ``ps`` and ``inspect``. None is saved.
 
 A **figure** is a number about an object, such as a queue's depth. A **survey** is the request in which a replica, once
 a second, fetches the figures and the call counts from its executor.

@@ -1,4 +1,4 @@
-"""What calls cost with a synchronous archive, next to a bare put to the same bucket.
+"""The cost of calls with a synchronous archive, next to a bare put to the same bucket.
 
 The bucket is a directory, whose requests are delayed to take as long as a cloud's. The shipped roles run over real
 connections in this process, without Ray. Run ``python -m tests.bench.archive``.

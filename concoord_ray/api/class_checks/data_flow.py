@@ -85,7 +85,7 @@ _NULL = Value(Root.UNKNOWN, "NULL")
 
 
 class Action(Enum):
-    """What an ``Operation`` does with its target. An assignment's last argument is its value; a deletion has none."""
+    """The effect of an ``Operation`` on its target. An assignment's last argument is its value; a deletion has none."""
 
     #: The target is a global, or a variable of the closure.
     SET_VARIABLE = auto()

@@ -1,4 +1,4 @@
-"""What a creator requires of an existing object, apart from its class: its settings, and its Ray namespace."""
+"""A creator's requirements of an existing object, apart from its class: its settings, and its Ray namespace."""
 
 from __future__ import annotations
 

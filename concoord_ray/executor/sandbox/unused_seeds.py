@@ -35,7 +35,7 @@ _ADVICE = {
 
 
 class _LastUse(Enum):
-    """What a call has last done with a generator."""
+    """A call's last use of a generator."""
 
     NOTHING = auto()
     SEEDED = auto()

@@ -1,4 +1,4 @@
-"""What an object acquires and never reads goes back, and what it has read stays."""
+"""An object gives back the grants that it never reads, and keeps the others."""
 
 from __future__ import annotations
 

@@ -216,7 +216,7 @@ class ObjectReplacement:
 
 
 class Displaced(NamedTuple):
-    """What the restored objects must know of the state that they replace, by object id."""
+    """The watchers and open calls of the state that a restore replaces, by object id."""
 
     #: The objects that may have watchers.
     watched: Mapping[int, ObjectInfo]

@@ -1,4 +1,4 @@
-"""What an object remembers of its upgrades, beyond the ids in ``Record.past_classes``. See ``protocol.deployments``."""
+"""The history of an object's upgrades, beyond the ids in ``Record.past_classes``. See ``protocol.deployments``."""
 
 from __future__ import annotations
 
