@@ -50,7 +50,9 @@ def _concoord_shared() -> Iterator[SharedEnsembles]:
 def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.FixtureRequest) -> Iterator[Ensemble]:  # noqa: DOC101, DOC103
     """Pytest fixture: a real ensemble on Ray, without the objects of earlier tests.
 
-    It is the default ensemble in the test, and in the test's tasks and actors.
+    It is the default ensemble in the test, and in the test's tasks and actors. Pass handles to tasks as arguments,
+    because a Ray worker serves many tests, and keeps a handle that it has imported. A module's handle that was created
+    with ``ensemble=`` is not rebound.
 
     Yields:
         The ensemble.

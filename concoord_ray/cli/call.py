@@ -40,9 +40,13 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "call",
         _call,
         help="call a method of an object, and print the result",
-        description="Call a method of an object, and print the result. The exit code is 1 if the method raises. What "
-        "the call acquires is released when this command ends; to hold a lock, use 'concoord lock'.",
-        epilog="Examples: concoord call flags set beta true; concoord call 'orders[17]' approve by=ann",
+        description="Call a method of an object, and print the result. The exit code is 1 if the method raises, and "
+        "2 if there is no such object or method. What the call acquires is released when this command ends; to hold a "
+        "lock, use 'concoord lock'.",
+        epilog="True, False and None mean what they do in Python. Broken JSON is refused, and so is a number that "
+        "would not print as typed, such as 3.10. With --json, an instance becomes an object of its attributes, bytes "
+        "become Base64, and NaN becomes null. Examples: concoord call flags set beta true; concoord call 'orders[17]' "
+        "approve by=ann",
     )
     parser.add_argument("object", metavar="OBJECT", help=OBJECT_OR_KEY_HELP)
     parser.add_argument("method", metavar="METHOD", help="one of those that 'concoord inspect' lists")

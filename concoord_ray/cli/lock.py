@@ -43,6 +43,8 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         f"The program gets this command's signals, and a lock's fencing token in ${TOKEN_VARIABLE}. If the lock is "
         f"lost, it gets SIGTERM, and SIGKILL {GRACE_S:g} s later. It never outlives this command. The exit code is "
         f"the program's, or {os.EX_TEMPFAIL} if the lock did not come in time, or 1 if it was lost.",
+        epilog="The program's children are stopped before the lock is released, unless they have called setsid. It "
+        "can use the terminal, but cannot open /dev/tty, so ssh and sudo cannot ask for a password. Ctrl-Z is ignored.",
     )
     parser.add_argument("object", metavar="OBJECT", help=OBJECT_OR_KEY_HELP)
     parser.add_argument("misplaced", nargs="*", default=[], help=argparse.SUPPRESS)  # Words that lack the "--".

@@ -117,6 +117,14 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     resource that the lock protects, so that the resource can reject writes from a stale holder. To set a timeout or
     other options, use ``with lock.holding(timeout=5) as token:``.
 
+    Tokens start at the current time in microseconds, so they keep increasing even if the ensemble is replaced by an
+    empty one. They stay below 2**53, and so are exact as doubles.
+
+    If no leader confirms a block's release within ``quorum_timeout_s``, the block exits, and the release follows later.
+    If the lock may have been lost early, the block raises a GrantLost that is also an OutcomeUnknown. If the block
+    itself has raised, its exception gets a note instead. A finalizer may release a lock, but can deadlock if it waits
+    for one.
+
     Examples:
         ```python
         lock = concoord.Lock.options(name="books", get_if_exists=True).remote()
@@ -258,6 +266,10 @@ class Lock(BuiltinPrimitive, Enterable[int]):
 
         Without arguments, this releases the current grant, whoever holds it.
 
+        But if the caller has no grant, and an expired grant was never released, the call counts as that grant's late
+        release, and frees nothing. That is a guess, so to release in another process, use ``token``, ``name``, or the
+        value of ``holding``.
+
         Args:
             token: Release only the grant with this fencing token.
             name: Release only the grant that was acquired with this ``name``. Do not combine it with ``token``.
@@ -276,6 +288,9 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     @method
     def extend(self, seconds: Duration, token: int | None = None, *, name: str | None = None) -> bool:
         """Renew the time to live (``ttl``) of a grant: one acquisition of the lock.
+
+        The caller's grant is that of the enclosing ``with`` block, also in an asyncio task or ``asyncio.to_thread``
+        that was started in the block, but not in a plain thread. The same goes for ``lost``.
 
         Args:
             seconds: The new time to live, counted from now. It may be shorter than the remaining time.
@@ -701,6 +716,9 @@ class RLock(Lock):
 
     Nested acquisitions return the same fencing token, and only the ``ttl`` of the outermost acquisition applies.
 
+    In a FastAPI dependency or endpoint that is a plain ``def``, the holder is the request. Each job of any other thread
+    pool is a separate caller.
+
     Examples:
         ```python
         lock = concoord.RLock.remote()
@@ -901,6 +919,10 @@ class Condition(BuiltinPrimitive, Enterable[bool]):
     """A distributed condition variable, like ``threading.Condition``.
 
     Waiting calls are notified in FIFO order.
+
+    A condition operates directly on its lock, so it accepts no subclass of ``Lock`` or ``RLock``, and keeps the lock
+    even if that is deleted. ``upgrade`` cannot change the class of either. In a replicated method, write ``while not
+    ready(): await condition.wait.aio()`` instead of ``wait_for``.
 
     Args:
         lock: The handle of a ``Lock`` or ``RLock``, which several conditions may share. By default, the condition

@@ -63,6 +63,9 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
     ``ttl`` or ``detach``, are still reclaimed as usual. To open a resource pool that starts empty, call ``resize``, not
     ``release``.
 
+    A request for more than the total permits blocks all later requests until ``resize`` raises the total. After ten
+    seconds, the status and ``ps`` report it.
+
     Args:
         value: The initial number of permits, zero or more.
         holders_only: Whether a process or Ray task may release only the permits that it holds. By default any process
@@ -193,6 +196,9 @@ class Semaphore(BuiltinPrimitive, Enterable[bool]):
 
         If no permits are held at all, the release is matched to a permit that was already reclaimed from a dead holder
         or an expired ``ttl``, and only logs a warning. If there is no such permit either, it adds a new permit.
+
+        Which grant a plain release means is a guess once a grant has expired. To release in another process, use
+        ``name`` or the value of ``holding``.
 
         Args:
             n: The number of permits, at least 1.

@@ -456,6 +456,10 @@ class Watchable(BuiltinContainer, Generic[K, V]):
         Older changes are also retained while an active watcher still needs them. The history never exceeds about 32 MB,
         so it may hold fewer writes.
 
+        Each watched key or prefix has a history of its own, and together these may take another 32 MB. Beyond 1,000 of
+        them, those that nobody has read for 30 seconds are dropped. The results of ``alter_and_get`` do not count
+        towards these limits, so keep them small.
+
         Args:
             writes: The number of most recent writing calls whose changes are retained.
         """

@@ -485,6 +485,10 @@ class WorkQueue(BuiltinPrimitive, BuiltinContainer, Generic[T]):
         Finish the delivery with ``ack``, ``nack``, ``reject`` or ``release``. Cancelling the call puts the item back
         without counting an attempt.
 
+        If this process cannot unpickle the item, reading ``delivery.item`` raises UnreadableValue, so read it where a
+        failure leads to ``nack``. A consumer that dies while it waits may still be given an item, which counts as an
+        attempt. From the second attempt on, such a retry waits at least a second.
+
         Args:
             timeout: The maximum time to wait, in seconds. None waits forever, and 0 does not wait.
             detach: Whether the delivery outlives the caller's process or Ray task, so that another process or task can

@@ -63,6 +63,10 @@ def readonly(method: _F) -> _F:
     through the log after all. A change inside a library cannot be seen, and would be lost in a failover. Under
     ``concoord_local`` such a call raises NotDeterministic.
 
+    A call also goes through the log if it fills a cache or has an idempotency key, and takes as long as a write if it
+    reads a clock. The method may write a file, as to export the state. It does so on the leader's node, possibly more
+    than once after a failure, or on every replica if it plainly changes an attribute of ``self``.
+
     Args:
         method: A method that does not modify its object.
 
@@ -139,6 +143,8 @@ def acquires(method: _F) -> _F:
     The decorator does not release anything when a holder dies, or when a call is cancelled after it has run. Only the
     primitives do that, so keep permits in a ``DSemaphore`` from ``concoord_ray.threadingobject``, not in a plain
     counter.
+
+    If a class has both an ``acquire`` and a ``release`` method, they count as marked, unless ``acquire`` awaits.
 
     Args:
         method: The acquiring method.

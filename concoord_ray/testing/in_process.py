@@ -330,6 +330,16 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
     actors cannot reach this ensemble. The tasks and actors that methods start run on threads of this process, and
     ``advance`` waits up to 2 seconds for their calls.
 
+    Only a module's top-level creations are repeated, and not its calls. A handle from ``concoord.get``, a cached handle
+    and a stored method are not rebound, and raise NoSuchObject in a later block.
+
+    ``time.sleep`` does not move the clock, but a loop that polls counts as a wait after two seconds of equal answers.
+    For two seconds after ``advance`` or ``wait_for_waiters``, the waits of other threads do not move it.
+
+    Methods preserve the test's seeds, but NumPy and PyTorch share one global generator between threads, so use a
+    generator of your own beside timers and background tasks. Mocks are never copied, even by ``copy.deepcopy``. If you
+    mock ``ray.get``, check its calls on the object that ``mock.patch`` returns.
+
     Args:
         restart_every_call: Whether to save and reload a snapshot after every call, timer and round of tasks, to check
             that your objects survive a restart.

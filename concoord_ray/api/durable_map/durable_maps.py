@@ -130,6 +130,17 @@ def durable_map(
     An item may run twice if its worker or its cluster is lost. Results are kept in the replicas' memory, so keep them
     small. Progress is printed to ``sys.stderr``. ``concoord.delete(name)`` stops the job and discards its results.
 
+    Arguments, variables and items are compared if they are plain values, arrays, pandas tables, tensors or PyTorch
+    modules, so seed random weights. Plain values are numbers, strings, bytes, None, paths, dates, UUIDs and enums, and
+    containers, dataclasses and pydantic models of those. Handles and loggers are ignored. The code is that of the
+    function's own module and of modules that are not installed, unless they are imported inside a function.
+
+    Several drivers can run one map at once. If the latest has another function, the earlier ones raise ObjectExists,
+    unless they passed ``redo=False``. A run with other resources restarts the running items; those of a pool get 30
+    seconds to finish. An item that ignores its ``timeout`` is killed five seconds later, and Ray retries that as a
+    crash. A pool's class should close its files in ``__ray_shutdown__``. Each run copies the stored results once, which
+    stalls the ensemble for about a second per 250 MB.
+
     Args:
         function: A function or Ray task that takes one item. It may also be a class, with or without ``@ray.remote``,
             or a ``functools.partial`` of a class: a pool of up to ``max_in_flight`` actors then each create an

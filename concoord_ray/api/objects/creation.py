@@ -179,6 +179,15 @@ class ReplicatedClass(Generic[P, H_co]):
         a key creates its object. The object stays until it or its family is deleted, or until its ``idle_ttl`` expires.
         A key's lock, semaphore, rate limiter, event, queue, map or set uses no memory while it is in its initial state.
 
+        To let the objects of your own subclass be removed like that, add a method ``_is_as_new(self, new)`` that
+        compares your attributes with those of the unused object ``new``, and also calls ``super()``. A ``Map`` or
+        ``Set`` that has been watched stays.
+
+        An object outlives its ``idle_ttl`` while it is quarantined or is the lock of a ``Condition``, and while it has
+        a holder, a waiting call, a timer, an asyncio task, a pending call, a grant or an unexpired idempotency key. A
+        handle does not keep it alive. Reads reset the idle time, so up to eight reads per ``idle_ttl`` go through the
+        log.
+
         Args:
             *args: Positional arguments for the constructor. Each key's object gets a copy.
             **kwargs: Keyword arguments for the constructor.

@@ -130,7 +130,7 @@ def upgrade(
 
     From now on, the Ray tasks that the object submits run in this Ray job, even if the class is unchanged. They stay in
     the old job, with a warning, if this job has a ``runtime_env`` that the object had earlier, or lacks the old job's
-    ``working_dir`` or ``py_modules``.
+    ``working_dir`` or ``py_modules``. They never move to a guest cluster.
 
     Args:
         name_or_handle: The object's name, id or handle, or a family.

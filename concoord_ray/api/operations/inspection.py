@@ -28,6 +28,10 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
 
     This costs one read for every 2,000 objects in use, and one for the deadlocks. Safe to retry.
 
+    A deadlock is a cycle of waits for locks, semaphores, conditions and elections. It has a ``doubt`` if it may resolve
+    itself, as by a timeout, a ``ttl``, or a release from another caller. A cycle through an event, a queue, a Ray task
+    or an async method is not found, and timeouts in your own code, such as ``asyncio.timeout``, are not seen.
+
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
         limit: The maximum number of objects to list, and of holders and of waiters for each object. It does not affect

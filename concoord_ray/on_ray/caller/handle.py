@@ -164,6 +164,12 @@ class Method(Generic[P, R]):
     Type checkers know the parameters (``P``) and the result (``R``) of the built-in objects' methods, and of methods
     that are decorated with ``@method``.
 
+    An exception's attribute that cannot be pickled arrives as its ``repr``, and chained exceptions arrive as text in
+    the traceback. If this process cannot unpickle the exception, it gets a RuntimeError with the full message.
+
+    A task that waits in a call gives its CPU back to Ray after 10 ms, or after 0.1 s if the method is merely slow. As
+    in Ray, it keeps its CPU if it waits in another thread, or with ``await``.
+
     Examples:
         ```python
         visits = concoord.Counter.remote()
@@ -268,6 +274,13 @@ class Method(Generic[P, R]):
         If the cancellation is not confirmed within ``cancel_timeout_s``, because there is no leader or a slow method is
         running, the call raises OutcomeUnknown: it may have been executed, or may still be. With ``.remote()``, reading
         the ref raises these errors.
+
+        With an idempotency key, the arguments of a retry are compared by type and content, so 1 and 1.0 differ. These
+        do not count: the order of a set or a dict, position against keyword, an omitted simple default, a value against
+        its ``ObjectRef``, an array's memory layout, and which fields of a pydantic model were set explicitly. A lambda
+        is compared by its code and captured values, and other functions and classes by name. A refused call does not
+        consume its key. After a timeout, retry with the same key to learn the outcome. A stored result does not keep an
+        unnamed object alive.
 
         Args:
             timeout: The maximum time to wait for the result, in seconds. None keeps the current setting.
