@@ -69,6 +69,8 @@ MAIN_TESTS = (
     # Without Ray: Paxos, the state machine and its objects.
     "paxos",
     "executor/state_machine",
+    "runtime/pickling/groups",
+    "runtime/pickling/user_code",
     "objects",
     "sim/test_seeds.py::test_consensus_keeps_all_invariants",
     # The data of earlier releases.

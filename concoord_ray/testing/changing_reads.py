@@ -15,15 +15,15 @@ from operator import length_hint
 from typing import Any
 
 from concoord_ray.errors import NotDeterministic
-from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import Record
-from concoord_ray.executor.state_machine.user_code.inner_values import values_in
 from concoord_ray.protocol.commands import Call, Entry
 from concoord_ray.protocol.decoding import decode_command
 from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
 from concoord_ray.runtime.pickling.digests.state_digests import digest_graph
+from concoord_ray.runtime.pickling.groups.group_picklers import saving
 from concoord_ray.runtime.pickling.state.probe_pickling import SingleObjectPickler
+from concoord_ray.runtime.pickling.user_code.inner_values import values_in
 from concoord_ray.runtime.pickling.value_parts import is_iterator
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 

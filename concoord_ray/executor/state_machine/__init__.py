@@ -16,7 +16,6 @@ The ``state`` is built from:
 
 - ``methods``: calls an object's methods and its constructor.
 - ``tables``: the replicated records for all of the above.
-- ``user_code``: the users' classes.
 
 The ``core`` is the lowest layer: exactly-once execution, sessions, parked calls, grants, cancellation, the clock and
 fencing tokens. It can be read alone.

@@ -2,7 +2,7 @@
 
 The replicas' loop (``LOOP``) holds values in frames (picklable coroutines), futures, callbacks, context variables and
 unstarted tasks. Most such values are consumed within one command, and need not be picklable. So they are checked only
-after a snapshot has failed, by a sweep that all replicas run in the same slot (``snapshots.cache_sweep``). The sweep
+after a snapshot has failed, by a sweep that all replicas run in the same slot (``groups.cache_sweep``). The sweep
 visits each future separately, so a callback that holds only futures, such as a task's step, is not checked itself. Each
 ``_drop_`` function returns a description of the affected holder, or "" if it has dropped nothing.
 """

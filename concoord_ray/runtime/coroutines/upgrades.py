@@ -2,7 +2,7 @@
 
 A task is a chain of *frames* (picklable coroutines), each with a ``Definition``: its function's code and globals. An
 upgrade leaves each frame with its old function. That function gets private globals, with the old helpers and constants
-but the new classes (``upgrades.class_replacement``). Only the frame refers to this code, so snapshots store it for as
+but the new classes (``groups.class_replacement``). Only the frame refers to this code, so snapshots store it for as
 long as the frame exists. A frame switches to the new function only if the two are equivalent. It then no longer counts
 as running older code, and uses the new line numbers and Ray tasks.
 

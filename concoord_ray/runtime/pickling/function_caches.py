@@ -43,7 +43,7 @@ class CommandCache:
     Results for plain arguments are in ``entries``, which all objects of a class share like a global. Other arguments,
     such as ``self``, may be part of an object's state, so their results are in the called object's ``Record.caches``.
     An unpicklable result is cached only until its command ends. If a result becomes unpicklable later,
-    ``snapshots.cache_sweep`` evicts it. The attribute names of this class are pickled, and are hashed into class
+    ``groups.cache_sweep`` evicts it. The attribute names of this class are pickled, and are hashed into class
     versions.
     """
 

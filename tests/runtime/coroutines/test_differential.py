@@ -18,10 +18,10 @@ import pytest
 
 from concoord_ray.executor.state_machine.effects import async_calls
 from concoord_ray.executor.state_machine.effects.execution_recorder import ExecutionRecorder
-from concoord_ray.executor.state_machine.user_code.shared_values import SharedValues
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
 from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
+from concoord_ray.runtime.pickling.user_code.shared_values import SharedValues
 from tests.executor.state_machine.log import calling, error, result
 from tests.runtime.coroutines.data_programs import data_program
 from tests.runtime.coroutines.programs import N_METHODS, program

@@ -20,7 +20,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from concoord_ray.executor.state_machine.snapshots.group_data import Reader, Writer
+from concoord_ray.runtime.pickling.groups.group_data import Reader, Writer
 from tests.executor.state_machine.log import Log, calling, error, result, upgrading
 from tests.runtime.coroutines.restored import RebornLog
 from tests.runtime.coroutines.test_differential import VirtualLoop

@@ -14,8 +14,8 @@ import pytest
 from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.user_code_faults import FaultKind
 from tests.executor.state_machine.log import Client, calling, error, result
-from tests.executor.state_machine.user_code.test_caches import SweptLog
 from tests.runtime.coroutines.restored import RebornLog
+from tests.runtime.pickling.groups.test_caches import SweptLog
 
 EXTRA: ContextVar[Any] = ContextVar("extra")
 

@@ -15,7 +15,7 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Counter
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from tests.executor.state_machine.log import calling
-from tests.executor.state_machine.user_code.test_caches import SweptLog
+from tests.runtime.pickling.groups.test_caches import SweptLog
 
 running: set[Any] = set()
 latest: Any = None
@@ -96,9 +96,7 @@ class Repaired:
 @pytest.fixture(autouse=True)
 def _no_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each process warns of a changed global for itself, and the log compares all that two of them do."""
-    monkeypatch.setattr(
-        "concoord_ray.executor.state_machine.user_code.shared_values.SharedValues.check", lambda *_: None
-    )
+    monkeypatch.setattr("concoord_ray.runtime.pickling.user_code.shared_values.SharedValues.check", lambda *_: None)
 
 
 @pytest.mark.parametrize(

@@ -25,11 +25,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from concoord_ray.executor.state_machine.user_code.code_parts import full_digest
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.runtime.pickling.digests import fingerprints
 from concoord_ray.runtime.pickling.digests.state_digests import Sampler, digest_graph
 from concoord_ray.runtime.pickling.state.state import StatePickler
+from concoord_ray.runtime.pickling.user_code.code_parts import full_digest
 from concoord_ray.runtime.pickling.values.unpickling import Unpickler
 from tests.runtime.pickling.class_versions.test_code_digests import different
 

@@ -21,11 +21,11 @@ from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.comparison_keys import COUNTERS, key_of_variable
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
-from concoord_ray.executor.state_machine.user_code.user_code import Code
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.pickling.digests.state_digests import FULL_BUDGET, Sampler, digest_graph
+from concoord_ray.runtime.pickling.user_code.user_code import Code
 
 #: The due objects share the first budget, counted in values, and each gets at least the second.
 _SHARED_BUDGET = 2000

@@ -25,7 +25,6 @@ from concoord_ray.executor.state_machine.lifecycle.object_deletion import Deleti
 from concoord_ray.executor.state_machine.quarantine.quarantine import Quarantines, cannot_execute
 from concoord_ray.executor.state_machine.quarantine.quarantine_errors import CALL_IS_RETAINED
 from concoord_ray.executor.state_machine.quarantine.quarantine_modes import QuarantineModes
-from concoord_ray.executor.state_machine.snapshots.group_data import Reader
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import raised, value
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
@@ -34,6 +33,7 @@ from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.context import CallContext, Pin, Primitive, Waiter, entered
+from concoord_ray.runtime.pickling.groups.group_data import Reader
 from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.safe_repr import summary_of
 

@@ -31,9 +31,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from concoord_ray.executor.state_machine.snapshots.group_picklers import CodeReferences, supplied
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Group, Record
-from concoord_ray.executor.state_machine.user_code.user_code import Code
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.execution_marker import mark
@@ -41,8 +39,10 @@ from concoord_ray.protocol.tags import PACKAGE, reduce_tagged, tagged
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.hash_numbers import number_of
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.groups.group_picklers import CodeReferences, supplied
 from concoord_ray.runtime.pickling.python_types.corrections import dict_getter, shared_dict
 from concoord_ray.runtime.pickling.state.state import StatePickler
+from concoord_ray.runtime.pickling.user_code.user_code import Code
 from concoord_ray.runtime.pickling.value_parts import are_plain, consists_of_dict
 from concoord_ray.runtime.pickling.values.unpickling import Unpickler
 from concoord_ray.runtime.safe_repr import identity

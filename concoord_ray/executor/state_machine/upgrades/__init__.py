@@ -1,8 +1,9 @@
 """Upgrade an object to another version of its class.
 
 ``deployment`` and ``version_rules`` decide whether it applies.
-An ``upgrade`` pickles a group's data, loads them with the new code (``class_replacement``), runs ``migrate`` on that
-copy, and swaps it in, unless the ``upgrade_checks`` refuse it. After a change of Python it starts from the saved bytes.
+An ``upgrade`` pickles a group's data, loads them with the new code (``groups.class_replacement``), runs ``migrate``
+on that copy, and swaps it in (``data_swap``), unless the ``upgrade_checks`` refuse it. After a change of Python it
+starts from the saved bytes.
 
 An upgrade may end a quarantine, whose replay in turn upgrades the object. So the command's handler is in a layer above
 both, ``lifecycle.upgrade_command``.

@@ -9,12 +9,12 @@ from __future__ import annotations
 from types import FunctionType
 from typing import Any
 
-from concoord_ray.executor.state_machine.snapshots.group_data import Loaded
-from concoord_ray.executor.state_machine.upgrades.class_replacement import Rebuild
-from concoord_ray.executor.state_machine.user_code.code_parts import NO_PART, full_digest
-from concoord_ray.executor.state_machine.user_code.user_code import Code
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import received_fingerprints
 from concoord_ray.runtime.pickling.function_caches import CommandCache
+from concoord_ray.runtime.pickling.groups.class_replacement import Rebuild
+from concoord_ray.runtime.pickling.groups.group_data import Loaded
+from concoord_ray.runtime.pickling.user_code.code_parts import NO_PART, full_digest
+from concoord_ray.runtime.pickling.user_code.user_code import Code
 
 
 def carry_cached_results(rebuild: Rebuild, loaded: Loaded, old: Code, new: Code, *, is_unchanged: bool) -> list[str]:

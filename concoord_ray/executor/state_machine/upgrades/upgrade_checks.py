@@ -19,16 +19,6 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, NamedTuple
 
 from concoord_ray.errors import UpgradeRefused
-from concoord_ray.executor.state_machine.snapshots.group_picklers import removed_method
-from concoord_ray.executor.state_machine.upgrades.class_replacement import Rebuild
-from concoord_ray.executor.state_machine.user_code.code_parts import (
-    NO_PART,
-    DeepParts,
-    describe_variable,
-    full_digest,
-    last_name,
-)
-from concoord_ray.executor.state_machine.user_code.user_code import Code
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.brief_repr import StateRepr
 from concoord_ray.runtime.class_members import find_definition, functions_in, user_defined_hash
@@ -43,7 +33,17 @@ from concoord_ray.runtime.pickling.class_versions.schema_evolution import (
     is_same,
     known_fields,
 )
+from concoord_ray.runtime.pickling.groups.class_replacement import Rebuild
+from concoord_ray.runtime.pickling.groups.group_picklers import removed_method
 from concoord_ray.runtime.pickling.state.probe_pickling import instances_in
+from concoord_ray.runtime.pickling.user_code.code_parts import (
+    NO_PART,
+    DeepParts,
+    describe_variable,
+    full_digest,
+    last_name,
+)
+from concoord_ray.runtime.pickling.user_code.user_code import Code
 from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
 

@@ -23,7 +23,6 @@ from concoord_ray.executor.state_machine.snapshots import packs, snapshot
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import Group, Record, Suspension
 from concoord_ray.executor.state_machine.tables.upgrade_history import UpgradeHistory
-from concoord_ray.executor.state_machine.user_code.user_code import Library
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, ObjectInfo, Outcome
@@ -34,6 +33,7 @@ from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import assign_number, number_of
 from concoord_ray.runtime.pickling.digests.object_settings import NO_SETTINGS_HISTORY
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import state_of
+from concoord_ray.runtime.pickling.user_code.user_code import Library
 from tests.executor.state_machine.log import Client, Log, calling, creation, result
 
 N_OBJECTS = 12

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
-from concoord_ray.executor.state_machine.user_code.user_code import Code, StoredCode
 from concoord_ray.protocol.commands import Call, ObjectInfo
 from concoord_ray.protocol.family_keys import CONTAINS
+from concoord_ray.runtime.pickling.user_code.user_code import Code, StoredCode
 
 FAMILY = 1
 

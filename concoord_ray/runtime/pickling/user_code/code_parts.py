@@ -22,14 +22,6 @@ from itertools import chain, islice
 from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
-from concoord_ray.executor.state_machine.user_code.inner_values import (
-    UNORDERED,
-    Location,
-    is_plain_table,
-    locations_in,
-    shared_attributes,
-    values_in,
-)
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.context import Primitive
@@ -42,6 +34,14 @@ from concoord_ray.runtime.pickling.class_versions.schema_evolution import constr
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty
 from concoord_ray.runtime.pickling.python_types.corrections import dict_getter
+from concoord_ray.runtime.pickling.user_code.inner_values import (
+    UNORDERED,
+    Location,
+    is_plain_table,
+    locations_in,
+    shared_attributes,
+    values_in,
+)
 from concoord_ray.runtime.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import is_generator_manager

@@ -21,16 +21,6 @@ from typing import Any
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.executor.state_machine.user_code.code_parts import (
-    CodeVariables,
-    DeepParts,
-    Exports,
-    Parts,
-    describe_variable,
-    full_digest,
-)
-from concoord_ray.executor.state_machine.user_code.inner_values import locations_in
-from concoord_ray.executor.state_machine.user_code.shared_values import SharedValues
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.deployments import Fingerprints
@@ -50,6 +40,16 @@ from concoord_ray.runtime.pickling.class_versions.installed_packages import hash
 from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.state.state import StatePickler
+from concoord_ray.runtime.pickling.user_code.code_parts import (
+    CodeVariables,
+    DeepParts,
+    Exports,
+    Parts,
+    describe_variable,
+    full_digest,
+)
+from concoord_ray.runtime.pickling.user_code.inner_values import locations_in
+from concoord_ray.runtime.pickling.user_code.shared_values import SharedValues
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, is_of_library, package_of
 from concoord_ray.runtime.pickling.values.unpickling import Unpickler
 from concoord_ray.runtime.signatures import with_builtin_methods

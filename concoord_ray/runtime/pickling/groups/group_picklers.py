@@ -24,15 +24,6 @@ from typing import Any, NamedTuple, NoReturn
 
 from typing_extensions import override
 
-from concoord_ray.executor.state_machine.tables.groups import Group, Record
-from concoord_ray.executor.state_machine.user_code.code_parts import (
-    Exports,
-    describe_variable,
-    is_code,
-    is_of_cache,
-    is_state,
-)
-from concoord_ray.executor.state_machine.user_code.user_code import Code, state_in_code
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.printed_text import TextKind
@@ -43,11 +34,20 @@ from concoord_ray.runtime.class_members import find_definition, user_defined_has
 from concoord_ray.runtime.context import CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON
 from concoord_ray.runtime.pickling.cloudpickle_private import copies_function, with_globals
+from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import Corrections, correct, count_keys
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, reduce_container, split_state
 from concoord_ray.runtime.pickling.python_types.set_layouts import SetRecorder
 from concoord_ray.runtime.pickling.state.omitted_attributes import is_rebuilt_by_constructor, with_omitted_attributes
 from concoord_ray.runtime.pickling.state.state import DroppingPickler, StatePickler, runs_to_restore
+from concoord_ray.runtime.pickling.user_code.code_parts import (
+    Exports,
+    describe_variable,
+    is_code,
+    is_of_cache,
+    is_state,
+)
+from concoord_ray.runtime.pickling.user_code.user_code import Code, state_in_code
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack
@@ -196,7 +196,7 @@ class DataPickler(StatePickler):
         #: The functions and classes that are pickled by name, by identity, each with its ``__reduce__`` tuple.
         self.by_name: dict[int, tuple[Any, Any]] = {}
         #: The records of the group's objects, by the identity of their instances.
-        self._records: dict[int, Record] = {}
+        self._records: dict[int, RecordView] = {}
         #: The values for which only a reference is written.
         self.exports: _Exports = {}
         #: Whether unpickling the most recently written data runs user code.
@@ -212,14 +212,14 @@ class DataPickler(StatePickler):
         """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
         return self._sets.record
 
-    def write_apart_from_code(self, group: Group, value: Any) -> ChunkedBytes:
+    def write_apart_from_code(self, group: GroupView, value: Any) -> ChunkedBytes:
         """Like ``write``, but with references instead of everything that the group's codes export."""
         mark(group.first_id, "__getstate__", FaultKind.PICKLING)
         self.exports = self._references.of(group.codes)
         with deep_stack(), self._saving:
             return self.write(group, value)
 
-    def write(self, group: Group, value: Any) -> ChunkedBytes:
+    def write(self, group: GroupView, value: Any) -> ChunkedBytes:
         """Pickle ``value``, which belongs to ``group``, then the corrections and set layouts that restore it exactly.
 
         The pickler is reused for many groups, so its state is reset each time.
@@ -331,7 +331,7 @@ class _Globals(NamedTuple):
         return supplied, ("code", *self)
 
 
-def _reduce_object(record: Record, reduced: Any) -> Any:
+def _reduce_object(record: RecordView, reduced: Any) -> Any:
     """Reduce a replicated object without naming its class, so that an upgrade can give it a class of any name."""
     make, args, *state = reduced
     if make is _NEW and args[0] is record.code.cls:

@@ -1,4 +1,4 @@
-"""Replace the classes of objects and their values, for an ``upgrade``: pickle them, load a copy, and swap that in.
+"""Replace the classes of objects and their values, for an ``upgrade``: pickle them, and load a copy.
 
 A ``Code`` is a class with its functions and **variables** (class attributes and globals), together its **parts**. A
 **group** is the objects that are pickled together; the **keys** of a family (one object per key) are copied in batches.
@@ -23,25 +23,10 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.errors import UpgradeRefused
-from concoord_ray.executor.state_machine.core.targets import Stub
-from concoord_ray.executor.state_machine.snapshots.group_data import Loaded, Reader, Writer
-from concoord_ray.executor.state_machine.snapshots.group_picklers import Reference, loading
-from concoord_ray.executor.state_machine.tables.family_records import KeyTemplate
-from concoord_ray.executor.state_machine.tables.groups import Group, Record
-from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
-from concoord_ray.executor.state_machine.upgrades.field_types import ChangedTypes
-from concoord_ray.executor.state_machine.user_code.code_parts import (
-    NO_PART,
-    full_digest,
-    is_code,
-    is_of_cache,
-    last_name,
-)
-from concoord_ray.executor.state_machine.user_code.inner_values import values_in
-from concoord_ray.executor.state_machine.user_code.user_code import LOCAL, Code
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import user_defined_hash
+from concoord_ray.runtime.context import Effects
 from concoord_ray.runtime.coroutines.source import OLDER
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.pickling.class_versions.bytecode import assigns_to_global, changed_by
@@ -53,6 +38,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     fields_of,
     received_version,
 )
+from concoord_ray.runtime.pickling.class_versions.field_types import ChangedTypes
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import (
     constructor_fields,
     declares_fields,
@@ -63,7 +49,19 @@ from concoord_ray.runtime.pickling.class_versions.schema_evolution import (
 )
 from concoord_ray.runtime.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
 from concoord_ray.runtime.pickling.digests.state_digests import digest_graph
+from concoord_ray.runtime.pickling.groups.group_data import Loaded, Reader, Writer
+from concoord_ray.runtime.pickling.groups.group_picklers import Reference, loading
+from concoord_ray.runtime.pickling.groups.records import GroupView
 from concoord_ray.runtime.pickling.state.state import StatePickler
+from concoord_ray.runtime.pickling.user_code.code_parts import (
+    NO_PART,
+    full_digest,
+    is_code,
+    is_of_cache,
+    last_name,
+)
+from concoord_ray.runtime.pickling.user_code.inner_values import values_in
+from concoord_ray.runtime.pickling.user_code.user_code import LOCAL, Code, Library
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, Resolve
 from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueClass, OpaqueValue
 from concoord_ray.runtime.pickling.values.unpickling import IMPORTED, Factories, Finder
@@ -84,35 +82,30 @@ class WouldShare(Exception):
 
 
 class Rebuild(Reader):
-    """Loads a copy of objects with other classes, and then replaces their data by the copy."""
+    """Loads a copy of objects with other classes."""
 
     def __init__(
         self,
-        records: Sequence[Record],
-        objects: ObjectTable,
+        library: Library,
+        effects: Effects,
+        group: GroupView,
         codes: Sequence[Code],
         names: dict[str, Any],
         by_id: dict[Any, Any],
     ) -> None:
-        """Prepare to copy ``records``: one object, or a batch of running keys that have the same codes.
+        """Prepare to copy a ``group``: one object, or a temporary group of running keys that have the same codes.
 
-        Each is alone in its group. The first of ``codes`` has their new class, and ``names`` are all new classes, by
-        "module:Class". ``by_id`` maps version ids to loaded classes; it is a scratch copy, to which new ones are added.
+        The first of ``codes`` has their new class, and ``names`` are all new classes, by "module:Class". ``by_id`` maps
+        version ids to loaded classes; it is a scratch copy, to which new ones are added.
         """
-        super().__init__(objects.library, objects.effects)
-        self._records = records
-        group = records[0].group
-        if len(records) > 1:
-            group = Group({record.info.object_id: record for record in records}, codes=group.codes)
-        #: The object's group, or a temporary group with all objects of the batch.
+        super().__init__(library, effects)
         self.group = group
-        self._inbound = objects.effects.inbound  # The references from sessions and timers into the objects.
         self._codes = list(codes)
         self._names = dict(names)
         self._by_id = by_id
         self._table = ClassTable(self._by_id, [self._names], replaces=True)  # Substitutes new classes by name.
         #: The id of the code that is replaced.
-        self._replaced = records[0].code.id
+        self._replaced = group.objects[group.first_id].code.id
         #: The full names of the classes that the upgrade has sent.
         self._upgraded = frozenset(names)
         #: Whether a ``migrate`` function will run on the copy.
@@ -140,27 +133,26 @@ class Rebuild(Reader):
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}  # The memo of references to the old code.
         self._stored = {code.id: code.stored for code in group.codes}  # The pickled form of each old code.
-        #: The waiters, alarms and grants to which ``_inbound`` refers, in the same order as their copies.
-        self._old_targets: list[Any] = []
         self._object_id = group.first_id  # The object to blame if loading hangs or crashes.
 
-    def load_upgraded(self, *, migrates: bool) -> Loaded:
+    def load_upgraded(self, targets: Sequence[Any], *, migrates: bool) -> Loaded:
         """Pickle the group if it is loaded, and return a copy that is unpickled with the new classes.
 
-        If the group is frozen (quarantined), the copy has None in place of values that cannot be pickled.
+        ``targets`` are the waiters, alarms and grants in the loaded group to which sessions and timers refer. If the
+        group is frozen (quarantined), the copy has None in place of values that cannot be pickled.
         """
         group = self.group
         self._migrates = migrates  # Whether the user's ``migrate`` function will run on the copy.
-        data = self._write() if group.unloaded is None else group.unloaded.data
+        data = self._write(targets) if group.unloaded is None else group.unloaded.data
         try:
             loaded = self._load_with_old_helpers(data)
         except _NeedsDefaults:  # A class has new fields, so retry with the slower unpickler that fills them in.
             self._fills_defaults = True
             loaded = self._load_with_old_helpers(data)
         code = self._codes[0]
+        is_family = group.objects[group.first_id].info.is_family  # Its instance only has the constructor's arguments.
         for instance in loaded.instances.values():
-            # A family's own instance is a ``KeyTemplate``, which only stores the constructor's arguments.
-            if code.id != self._replaced and type(instance) not in (code.cls, KeyTemplate, NoneType):
+            if code.id != self._replaced and not is_family and type(instance) not in (code.cls, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # A custom ``__reduce__`` has named the old class.
         self._move_frames(loaded)
         return loaded
@@ -196,7 +188,7 @@ class Rebuild(Reader):
                 namespace[OLDER] = self._codes[0].id  # Tag old globals with the code whose helpers they now share.
         # Keys in one batch would share what old functions store. A replica that restores a snapshot would separate
         # them, and so diverge.
-        if len(self._records) > 1 and self._old_globals and self._may_old_code_store():
+        if len(self.group.objects) > 1 and self._old_globals and self._may_old_code_store():
             raise WouldShare
         return loaded
 
@@ -231,15 +223,14 @@ class Rebuild(Reader):
             with loading(self._effects, object_id):
                 new_code.adopt(tasks)
 
-    def _write(self) -> ChunkedBytes:
+    def _write(self, targets: Sequence[Any]) -> ChunkedBytes:
         """Pickle the loaded group, and the functions and variables that its copy needs."""
         group = self.group
         records = group.objects.values()
         self._has_tasks = any(record.tasks is not None and record.tasks.pending for record in records)
         writer = Writer(self._library, self._effects)
         drops = group.frozen is not None
-        self._old_targets = self._inbound.of(group)
-        data = writer.write(group, self._old_targets, drops=drops)
+        data = writer.write(group, targets, drops=drops)
         self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
         return data
 
@@ -340,42 +331,14 @@ class Rebuild(Reader):
             changes += (ChangedTypes(old, cls, self._names) for old in olds)
         return [change for change in changes if change.fields]
 
-    def swap(self, loaded: Loaded) -> None:
-        """Replace the group's data and code by those of the copy."""
+    def new_codes(self) -> list[Code]:
+        """Return all code that the copy uses, the main code first."""
         for cls in self._table.replacements:
             self._use(cls)
-        self._redirect_references(loaded.targets)
-        for record in self._records:
-            group = record.group
-            group.set_codes(self._codes, self._library)
-            group.add_installed(package for code in group.codes for package in code.stored.installed)
-            record.set_code(group.codes[0])
-            group.install(*loaded)
-
-    def _redirect_references(self, new_targets: list[Any]) -> None:
-        """Repoint the sessions' and deadlines' references from *targets* in the group's old data to their copies.
-
-        A target is a primitive (such as a lock), a waiter (a blocked call), an alarm (a primitive's timer) or a grant
-        (a revocable acquisition). If the old data were never loaded, the references are stubs: indexes into
-        ``new_targets``, the copies. A *frozen* (quarantined) group has stashed these references in its own state.
-        """
-        group = self.group
-
-        def resolve_stub(target: Any) -> Any:
-            return new_targets[target.index] if type(target) is Stub and group.has(target) else target
-
-        if group.unloaded is not None:  # If the group is also frozen, ``Group.install`` resolves the stashed stubs.
-            if group.frozen is None:
-                self._inbound.replace(resolve_stub)
-            return
-        by_old = {identity(old): new for old, new in zip(self._old_targets, new_targets, strict=True)}
-        if group.frozen is not None:
-            group.replace_frozen_targets(lambda target: by_old[identity(target)])
-        elif by_old:
-            self._inbound.replace(lambda target: by_old.get(identity(target), target))
+        return self._codes
 
     @override
-    def _prepare(self, group: Group) -> None:
+    def _prepare(self, group: GroupView) -> None:
         """Carry the cached results over to the new code."""
         # If other objects use the new code already, copies would overwrite what they rely on.
         if self._codes[0].users == 1:
@@ -526,7 +489,7 @@ class Rebuild(Reader):
             if self._is_unchanged(code_id, name, value):
                 return value
         copy = self._copy(code_id, name)
-        if len(self._records) > 1 and not is_code(copy) and not self._is_constant(code_id, name):
+        if len(self.group.objects) > 1 and not is_code(copy) and not self._is_constant(code_id, name):
             raise WouldShare  # Each key needs its own copy of a mutable variable.
         return copy
 
@@ -571,7 +534,7 @@ class Rebuild(Reader):
                 continue
             if cell.cell_contents is value or self._is_unchanged(code_id, name, cell.cell_contents):
                 return cell
-        if len(self._records) > 1:
+        if len(self.group.objects) > 1:
             raise WouldShare  # Each key needs its own new cell.
         return CellType(value)
 

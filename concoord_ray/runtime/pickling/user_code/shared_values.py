@@ -15,11 +15,11 @@ from enum import Enum
 from itertools import islice
 from typing import Any
 
-from concoord_ray.executor.state_machine.user_code.code_parts import describe_variable
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
+from concoord_ray.runtime.pickling.user_code.code_parts import describe_variable
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 
 #: The values are compared after each of the first calls of a method, and from then on at most once per interval.

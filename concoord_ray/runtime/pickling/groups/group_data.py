@@ -38,9 +38,16 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.errors import StorageError
-from concoord_ray.executor.state_machine.core.targets import object_id_of
-from concoord_ray.executor.state_machine.snapshots.cache_sweep import CacheSweeper
-from concoord_ray.executor.state_machine.snapshots.group_picklers import (
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.context import Alarm, Effects, Primitive, StoresTimes, Waiter
+from concoord_ray.runtime.hash_numbers import numbering
+from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython
+from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.groups.cache_sweep import CacheSweeper
+from concoord_ray.runtime.pickling.groups.group_picklers import (
     CodeReferences,
     CollectionPickler,
     DataPickler,
@@ -54,21 +61,13 @@ from concoord_ray.executor.state_machine.snapshots.group_picklers import (
     saving,
     supplied,
 )
-from concoord_ray.executor.state_machine.tables.groups import Group, Record
-from concoord_ray.executor.state_machine.user_code.code_parts import NO_PART, Exports, is_code, is_of_cache
-from concoord_ray.executor.state_machine.user_code.user_code import Code, Library, StoredCode
-from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
-from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime import coroutines
-from concoord_ray.runtime.context import Alarm, Effects, Primitive, StoresTimes, Waiter
-from concoord_ray.runtime.hash_numbers import numbering
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython
-from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import check_keys, correct
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import fill
 from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
 from concoord_ray.runtime.pickling.state.probe_pickling import is_too_deep, snapshot_failure
+from concoord_ray.runtime.pickling.user_code.code_parts import NO_PART, Exports, is_code, is_of_cache
+from concoord_ray.runtime.pickling.user_code.user_code import Code, Library, StoredCode
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.pickling.values.unpickling import Factories, Unpickler
 from concoord_ray.runtime.safe_repr import identity
@@ -133,7 +132,7 @@ class Writer:
         self._plain = DataPickler(effects, self.references)
         self._for_collections = CollectionPickler(effects, self.references)
 
-    def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
+    def write(self, group: GroupView, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
         """Pickle a group's data. Raises SnapshotFailed.
 
         If unpickling the data would run user code, this also unpickles the data once, to check that they load.
@@ -150,7 +149,7 @@ class Writer:
         except BaseException as error:  # User code may raise anything.
             raise snapshot_failure(error, _instances(group), _timers(group, targets)) from error
 
-    def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
+    def reached_from(self, group: GroupView, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
         """Return all that can be reached from the objects ``roots`` and from ``targets``.
 
         ``targets`` are the group's waiters, grants and so on that sessions and deadlines refer to. Raises whatever
@@ -161,12 +160,12 @@ class Writer:
         self._with_sweep_retry(partial(pickler.write_apart_from_code, group, value), group, targets)
         return Reached(pickler.reached, pickler.through_primitives)
 
-    def pickled(self, group: Group, targets: Sequence[Any]) -> bytes:
+    def pickled(self, group: GroupView, targets: Sequence[Any]) -> bytes:
         """Return a group's pickled data, only for searching the bytes. Raises whatever pickling raises."""
         write = partial(self._out_of_order().write_apart_from_code, group, _contents(group.objects, targets))
         return bytes(self._with_sweep_retry(write, group, targets))
 
-    def _with_sweep_retry(self, attempt: Callable[[], _T], group: Group, targets: Sequence[Any] = ()) -> _T:
+    def _with_sweep_retry(self, attempt: Callable[[], _T], group: GroupView, targets: Sequence[Any] = ()) -> _T:
         """Return ``attempt()``. If that raises, sweep the group's caches, and retry once if anything was evicted."""
         try:
             return attempt()
@@ -175,7 +174,7 @@ class Writer:
                 raise
         return attempt()
 
-    def _write(self, group: Group, value: Any) -> ChunkedBytes:
+    def _write(self, group: GroupView, value: Any) -> ChunkedBytes:
         """Pickle in order, which is faster. Fall back to ``OutOfOrderPickler`` if the data are too deep or do not load.
 
         If unpickling would run user code, the result is validated by loading it once.
@@ -206,7 +205,7 @@ class Writer:
             return DroppingVariablePickler(self.dropped, self._effects, self.references)
         return self._out_of_order()
 
-    def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
+    def with_copies(self, code: Code, user: GroupView, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
 
         The copies are of the variables that have changed, and of everything that the data written so far refer to. With
@@ -225,7 +224,7 @@ class Writer:
         return msgspec.structs.replace(code.stored, changed=changed, copies=code.stored.copies | copies)
 
     def _copies(
-        self, code: Code, names: Iterable[str], exports: dict[int, Any], user: Group, *, drops: bool
+        self, code: Code, names: Iterable[str], exports: dict[int, Any], user: GroupView, *, drops: bool
     ) -> dict[str, bytes]:
         """Pickle each named part separately, so that an upgrade can load it alone. ``exports`` become references."""
         parts = self._reader.parts(code)
@@ -238,7 +237,7 @@ class Writer:
         return copies
 
     def write_code(
-        self, code: Code, user: Group, is_of_group: Callable[[Any], bool], *, drops: bool = False
+        self, code: Code, user: GroupView, is_of_group: Callable[[Any], bool], *, drops: bool = False
     ) -> StoredCode:
         """Return a ``Code`` as a snapshot stores it. Call this after the data of all groups are written.
 
@@ -272,7 +271,7 @@ class Writer:
         return bytes(file)
 
 
-def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
+def _contents(records: Mapping[int, RecordView], targets: Sequence[Any]) -> tuple[Any, ...]:
     """Return the value of a group's first pickle."""
     instances = {object_id: record.instance for object_id, record in records.items()}
     caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
@@ -280,16 +279,16 @@ def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[An
     return instances, list(targets), caches, tasks
 
 
-def _instances(group: Group) -> list[tuple[Any, Any]]:
+def _instances(group: GroupView) -> list[tuple[Any, Any]]:
     return [(record.info, record.instance) for record in group.objects.values()]
 
 
-def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]]]:
+def _timers(group: GroupView, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]]]:
     """Return the ``ObjectInfo`` and the alarms of each object that has any, for the text of a failure."""
     by_id: dict[int, list[Alarm]] = {}
     for target in targets:
         if isinstance(target, Alarm):
-            by_id.setdefault(object_id_of(target), []).append(target)
+            by_id.setdefault(target.primitive.object_id, []).append(target)
     return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
 
 
@@ -329,7 +328,7 @@ class Reader:
             self._parts[code] = code.find_exports(self._slot)
         return self._parts[code]
 
-    def load_code(self, group: Group, code: Code) -> None:
+    def load_code(self, group: GroupView, code: Code) -> None:
         """Load a ``Code`` before the groups that use it.
 
         ``group`` is one of those groups, and is blamed if loading crashes the executor.
@@ -339,7 +338,7 @@ class Reader:
         with loading(self._effects, object_id):
             self._library.load(code)
 
-    def load(self, group: Group, data: ChunkedBytes, *, n_keys: int = 0) -> Loaded:
+    def load(self, group: GroupView, data: ChunkedBytes, *, n_keys: int = 0) -> Loaded:
         """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises.
 
         A frozen (quarantined) group that was imported from an earlier state, to restore an object, gets this state's
@@ -366,7 +365,7 @@ class Reader:
             tasks=self._by_new_id(tasks),
         )
 
-    def load_into_group(self, group: Group) -> list[Any]:
+    def load_into_group(self, group: GroupView) -> list[Any]:
         """Unpickle a group's data into its records, unless they are loaded already. Raises whatever unpickling raises.
 
         Return the unpickled waiters, alarms, grants and primitives that sessions and deadlines refer to.
@@ -391,7 +390,7 @@ class Reader:
             return by_id
         return {self._new_ids.get(object_id, object_id): value for object_id, value in by_id.items()}
 
-    def _prepare(self, group: Group) -> None:
+    def _prepare(self, group: GroupView) -> None:
         """Load the code with which the group's data are to be unpickled."""
         self._codes = list(group.codes)
         for code in group.codes:

@@ -21,9 +21,6 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.executor.state_machine.snapshots.group_picklers import CodeReferences, OutOfOrderPickler, saving
-from concoord_ray.executor.state_machine.tables.groups import Group, Record
-from concoord_ray.executor.state_machine.user_code.user_code import Code, Library
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime import coroutines
@@ -31,8 +28,11 @@ from concoord_ray.runtime.class_members import cached_by_class
 from concoord_ray.runtime.context import Effects, Primitive
 from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
 from concoord_ray.runtime.pickling.function_caches import CommandCache
+from concoord_ray.runtime.pickling.groups.group_picklers import CodeReferences, OutOfOrderPickler, saving
+from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of
 from concoord_ray.runtime.pickling.state.probe_pickling import ProbeSeries, fault_of, pickle_contains
+from concoord_ray.runtime.pickling.user_code.user_code import Code, Library
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, deep_stack
 
@@ -55,12 +55,12 @@ class CacheSweeper:
         self._swept_codes: set[Code] = set()
         #: The group that is being swept: the id of its first object, and its records by their instances' identities.
         self._object_id = 0
-        self._records: dict[int, Record] = {}
+        self._records: dict[int, RecordView] = {}
         self._probes: ProbeSeries | None = None  # Tests its values for picklability. Created on first use.
         self._has_dropped = False  # Whether this sweep has evicted anything.
         self._is_in_code = False  # Whether the sweep has finished the group's data, and is visiting its code.
 
-    def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
+    def sweep(self, group: GroupView, targets: Sequence[Any] = ()) -> bool:
         """Evict what cannot be pickled from the caches of a group and its code. Return whether anything was evicted."""
         if group.unloaded is not None:  # Its data are still pickled.
             return False
