@@ -1,7 +1,8 @@
 """Describe all of the package that saved data can refer to, whether or not a golden file happens to do so.
 
 ``python -m tests.formats.saved_names [EARLIER_RELEASE]`` adds a release's facts to ``saved_names.json``. Each is about
-a **subject**: ``tag:Lock``, a method as in ``tag:Map._sweep``, ``record:Manifest``, or ``module:name``.
+a **subject**: ``tag:Lock``, a method as in ``tag:Map._sweep``, ``record:manifest``, or ``module:name``. ``records``
+explains the paths of records, and the labels of facts.
 """
 
 from __future__ import annotations
@@ -27,20 +28,31 @@ from concoord_ray.api.durable_map import map_object
 from concoord_ray.protocol import tags
 from concoord_ray.runtime.coroutines.compiler import compile_program
 from concoord_ray.runtime.coroutines.source import read_source
-from tests.formats.callers import named, text_of
+from tests.formats.records import Records, absent, records_in
 from tests.formats.scenes import constructs
 from tests.support.releases import run_in_release
 
 GOLDEN = Path(__file__).with_name("saved_names.json")
 
 #: The records that are saved as MessagePack, besides those inside of these.
-_ENCODED = (
-    "executor.state_machine.snapshots.snapshot:_Core protocol.snapshots:SnapshotHeader protocol.commands:Call",
-    "protocol.commands:Refusal protocol.outgoing:ObjectPlace runtime.pickling.values.exceptions:_SentException",
-    "storage.archive.manifest:Manifest storage.disk.snapshot_format:FileHeader storage.disk.vote_log:_Start",
-    "storage.disk.vote_log:Stored storage.disk.watermark:DataIdentity protocol.log_segments:Segment",
-    "protocol.batches:Batch config:Config",
-)
+_ENCODED = {
+    "snapshot": "executor.state_machine.snapshots.snapshot:_Core",
+    "snapshot header": "protocol.snapshots:SnapshotHeader",
+    "call": "protocol.commands:Call",
+    "refusal": "protocol.commands:Refusal",
+    "location of a value": "protocol.outgoing:ObjectPlace",
+    "exception": "runtime.pickling.values.exceptions:_SentException",
+    "manifest": "storage.archive.manifest:Manifest",
+    "file header": "storage.disk.snapshot_format:FileHeader",
+    "start of a vote log": "storage.disk.vote_log:_Start",
+    "vote log": "storage.disk.vote_log:Stored",
+    "data identity": "storage.disk.watermark:DataIdentity",
+    "log segment": "protocol.log_segments:Segment",
+    "batch": "protocol.batches:Batch",
+    "settings": "config:Config",
+}
+#: The results that have no tag, and that a user may have stored.
+_UNTAGGED_RESULTS = ("protocol.reports:Uses", "protocol.reports:SessionUses")
 #: The modules whose public texts are saved, as the names of methods and the like.
 _WITH_TEXTS = ("protocol.commands", "protocol.family_keys", "protocol.outgoing")
 #: The folders whose async functions can be suspended. A snapshot then has their text, which a later release runs.
@@ -77,11 +89,8 @@ def _nodes_of(cls: type) -> Iterator[ast.AST]:
 
 
 @functools.cache
-def _records() -> dict[str, list[str]]:
-    records: dict[str, list[str]] = {}
-    for each in named(_ENCODED).values():
-        text_of(msgspec.inspect.type_info(each), records)
-    return records
+def _records() -> Records:
+    return records_in(_ENCODED)
 
 
 # The facts.
@@ -99,7 +108,7 @@ def find(subject: str) -> Any:
 def facts_of(subject: str) -> list[str]:
     """Return what saved data may rely on."""
     if subject.startswith("record:"):
-        return list(_facts_of_record(_records()[subject.removeprefix("record:")]))
+        return _records()[subject.removeprefix("record:")]
     found = find(subject)
     if isinstance(found, (str, bytes)):
         return [f"is {found!r}"]
@@ -110,12 +119,6 @@ def facts_of(subject: str) -> list[str]:
     if isinstance(found, type) and subject.startswith(("tag:", map_object.__name__)):
         return list(_facts_of_class(found))
     return []
-
-
-def _facts_of_record(lines: list[str]) -> Iterator[str]:
-    is_array = lines[0].startswith("array")
-    yield from (f"{place} {line}" if is_array else line for place, line in enumerate(lines))
-    yield f"requires {sum(': ' in line and not line.endswith('...') for line in lines)}"
 
 
 def _facts_of_awaits(function: Any) -> Iterator[str]:
@@ -132,12 +135,22 @@ def _facts_of_call(function: Any) -> Iterator[str]:
     yield f"requires {sum(each.default is each.empty for each in single)}"
 
 
+def _facts_of_fields(cls: type) -> Iterator[str]:
+    """Yield the facts of a class whose pickles have only values. A field's name counts if saved code may read it."""
+    read = {node.attr for _, node in _saved_text() if isinstance(node, ast.Attribute)}
+    is_description = cls.__module__ == f"{tags.PACKAGE}.protocol.commands"  # Users' code never gets these.
+    for fact in _facts_of_call(cls):
+        position, _, name = fact.rpartition(" ")
+        is_label = is_description and position.startswith("parameter") and name not in read
+        yield f"{position} # {name}" if is_label else fact
+
+
 def _facts_of_class(cls: Any) -> Iterator[str]:
     if issubclass(cls, enum.Enum):
         yield from (f"member {each.name} = {each.value!r}" for each in cls)
         return
     if issubclass(cls, (tuple, msgspec.Struct)):
-        yield from _facts_of_call(cls)
+        yield from _facts_of_fields(cls)
         return
     nodes = list(_nodes_of(cls))
     if any(isinstance(node, ast.FunctionDef) and "reduce" in node.name for node in nodes):
@@ -192,21 +205,29 @@ def _methods_among(names: set[str], cls: type) -> set[str]:
     return {name for name in names if inspect.isfunction(method := getattr(cls, name, None)) and _is_ours(method)}
 
 
-def _used_by_saved_text() -> Iterator[str]:
-    """Yield the globals and methods that our suspended functions use, and the methods that a stored map does."""
-    nodes = list(ast.walk(_tree_of(map_object.__name__)))
+@functools.cache
+def _saved_text() -> list[tuple[ModuleType, ast.AST]]:
+    """Return the syntax of a stored map and of our suspended functions, each node with its module."""
+    nodes = [(map_object, node) for node in ast.walk(_tree_of(map_object.__name__))]
     for folder in _SUSPENDED:
         for found in pkgutil.iter_modules(_module(folder).__path__):
             module = _module(f"{folder}.{found.name}")
             functions = [node for node in ast.walk(_tree_of(module.__name__)) if isinstance(node, ast.AsyncFunctionDef)]
-            for node in (node for function in functions for line in function.body for node in ast.walk(line)):
-                nodes.append(node)
-                match node:
-                    case ast.Name(name) if name in vars(module):
-                        yield f"{module.__name__}:{name}"
-                    case ast.Attribute(ast.Name(name), attribute) if name in vars(module):
-                        yield f"{module.__name__}:{name}.{attribute}"
-    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+            nodes += [(module, node) for function in functions for line in function.body for node in ast.walk(line)]
+    return nodes
+
+
+def _used_by_saved_text() -> Iterator[str]:
+    """Yield the globals and methods that our suspended functions use, and the methods that a stored map does."""
+    for module, node in _saved_text():
+        match node:
+            case _ if module is map_object:  # Its globals are saved with it.
+                pass
+            case ast.Name(name) if name in vars(module):
+                yield f"{module.__name__}:{name}"
+            case ast.Attribute(ast.Name(name), attribute) if name in vars(module):
+                yield f"{module.__name__}:{name}.{attribute}"
+    attributes = {node.attr for _, node in _saved_text() if isinstance(node, ast.Attribute)}
     for tag, code in tagged_code().items():
         if code.__module__.partition(".")[2].startswith(("runtime", *_SUSPENDED)):
             yield from (f"tag:{tag}.{name}" for name in _methods_among(attributes, code))
@@ -228,13 +249,15 @@ def _subjects() -> Iterator[str]:
     for name, _ in inspect.getmembers(constructs, inspect.iscoroutinefunction):
         yield f"{constructs.__name__}:{name}"
     yield from _public_paths()
+    yield from (f"{tags.PACKAGE}.{name}" for name in _UNTAGGED_RESULTS)
     yield from _used_by_saved_text()
 
 
 def main() -> None:
     recorded = json.loads(GOLDEN.read_text(encoding="utf-8")) if GOLDEN.exists() else {}
     for subject in _subjects():
-        recorded[subject] = list(dict.fromkeys([*recorded.get(subject, []), *facts_of(subject)]))
+        known = recorded.get(subject, [])
+        recorded[subject] = [*known, *absent(facts_of(subject), known)]
     lines = (f"{json.dumps(subject)}: {json.dumps(facts)}" for subject, facts in sorted(recorded.items()))
     GOLDEN.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
 

@@ -3,35 +3,39 @@
 from __future__ import annotations
 
 import copy
+import json
+import re
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from concoord_ray.protocol.version_compatibility import ADDITIONS
-from tests.formats.callers import GOLDEN, description, read_golden
+from tests.formats.callers import GOLDEN, description
+from tests.formats.records import absent, label_of
 
 NOW = description()
-LAST = read_golden(GOLDEN) if GOLDEN.exists() else NOW
+LAST = json.loads(GOLDEN.read_text(encoding="utf-8")) if GOLDEN.exists() else NOW
 after_a_release = pytest.mark.skipif(not GOLDEN.exists(), reason="no release has callers that this one must serve")
+_DELETE = "command/tag 5"
+_PEER_IDENTITY = "hello/tag concoord.hello/0"
 
 
 def breaks(last: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
     """Yield each change that a process of the last release would misread, or fail on."""
     if now["protocol"] != last["protocol"]:
         yield "the protocol has another number"
-    for name, lines in last["records"].items():
-        present = now["records"].get(name, [])
-        added = [line for line in present if line not in lines]
-        is_map = lines[0].startswith("map")
-        if not (set(lines) <= set(present) if is_map else present[: len(lines)] == lines):
-            yield f"{name} has changed, or lost something"
-        elif added and name == "PeerIdentity":
-            yield f"{name} has grown, so the handshake's proofs differ"
-        elif any(": " in line and not line.endswith("= ...") for line in added):
-            yield f"{name} has a new field without a default"
+    for path, facts in last["records"].items():
+        present = now["records"].get(path, [])
+        if lost := absent(facts, present):  # A new field without a default changes the fact "requires".
+            yield f"{label_of(facts[0])} at {path} has lost {lost}"
+        elif path == _PEER_IDENTITY and absent(present, facts):
+            yield f"{label_of(facts[0])} has grown, so the handshake's proofs differ"
     for kind in ("pickled", "actors"):
-        yield from (f"{name} has changed" for name, shape in last[kind].items() if now[kind].get(name) != shape)
+        for name, shape in last[kind].items():
+            present = now[kind].get(name)
+            if present is None or absent(shape, present) or absent(present, shape):
+                yield f"{name} has changed"
     for name, parameters in last["shipped"].items():
         if name not in now["shipped"] or [each for each in now["shipped"][name] if each in parameters] != parameters:
             yield f"{name} is gone, or has lost a parameter"
@@ -39,10 +43,12 @@ def breaks(last: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
 
 def additions(last: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
     """Yield the key in ``ADDITIONS`` of each thing that a caller can send now, and could not before."""
-    yield from set(now["commands"]) - set(last["commands"])
-    for name in last["in commands"]:
-        for line in set(now["records"][name]) - set(last["records"][name]):
-            yield f"{name}.{line.split()[0].rstrip(':')}"
+    for path, facts in now["records"].items():
+        name = label_of(facts[0])
+        if path.startswith("command/") and path in last["records"]:
+            yield from (f"{name}.{label_of(fact)}" for fact in absent(facts, last["records"][path]))
+        elif re.fullmatch(r"command/tag \d+", path):
+            yield name
     for name, parameters in now["shipped"].items():
         if name not in last["shipped"]:
             yield name
@@ -57,28 +63,36 @@ def test_nothing_that_the_last_release_knows_has_changed() -> None:
 
 @after_a_release
 def test_every_addition_is_listed_for_callers_to_hold_back() -> None:
-    assert sorted(additions(LAST, NOW)) == sorted(ADDITIONS)
+    assert set(additions(LAST, NOW)) == set(ADDITIONS)
 
 
 @pytest.mark.parametrize(
-    ("kind", "name", "position", "line"),
+    ("kind", "name", "removed", "added"),
     [
-        ("records", "Delete", 2, "is_soft: Bool = ..."),
-        ("records", "Delete", 99, "is_soft: Bool"),
-        ("records", "PeerIdentity", 99, "release: Str = ..."),
-        ("pickled", "protocol.commands:ObjectInfo", 99, "size"),
-        ("actors", "on_ray.cluster.actors:GatewayActor", 99, "ping"),
+        ("records", _DELETE, ["1: Bool = ... # force"], ["1: Int = ... # force"]),
+        ("records", _DELETE, ["requires 1"], ["5: Bool # is_soft", "requires 2"]),
+        ("records", _DELETE, ["1: Bool = ... # force"], ["1: Bool = ... # is_soft", "5: Bool = ... # force"]),
+        ("records", _PEER_IDENTITY, [], ["99: Str = ... # release"]),
+        ("pickled", "protocol.commands:ObjectInfo", [], ["12 # size"]),
+        ("actors", "on_ray.cluster.actors:GatewayActor", [], ["ping"]),
     ],
 )
-def test_a_break_is_noticed(kind: str, name: str, position: int, line: str) -> None:
+def test_a_break_is_noticed(kind: str, name: str, removed: list[str], added: list[str]) -> None:
     changed = copy.deepcopy(LAST)
-    changed[kind][name].insert(position, line)
+    changed[kind][name] = [fact for fact in LAST[kind][name] if fact not in removed] + added
     assert len(list(breaks(LAST, changed))) == 1
+
+
+def test_a_name_that_is_not_encoded_may_change() -> None:
+    changed = json.loads(json.dumps(LAST).replace("# Delete", "# Erase").replace("# force", "# is_forced"))
+    assert changed != LAST
+    assert [*breaks(LAST, changed), *additions(LAST, changed)] == []
 
 
 def test_an_addition_is_noticed() -> None:
     changed = copy.deepcopy(LAST)
-    changed["records"]["Delete"].append("is_soft: Bool = ...")
+    changed["records"][_DELETE].append("5: Bool = ... # is_soft")
+    changed["records"]["command/tag 999"] = ["array # Compact", "requires 0"]
     changed["shipped"]["Map.set"].append("quietly")
     assert list(breaks(LAST, changed)) == []
-    assert list(additions(LAST, changed)) == ["Delete.is_soft", "Map.set(quietly)"]
+    assert list(additions(LAST, changed)) == ["Delete.is_soft", "Compact", "Map.set(quietly)"]

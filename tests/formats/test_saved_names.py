@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 import zipfile
@@ -10,17 +11,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.formats.callers import read_golden
+from tests.formats.records import absent
 from tests.formats.saved_names import GOLDEN, facts_of, tagged_code
 
-RECORDED: dict[str, list[str]] = read_golden(GOLDEN)
+RECORDED: dict[str, list[str]] = json.loads(GOLDEN.read_text(encoding="utf-8"))
 #: Each text of ``changes`` that breaks no saved data, with the reason: a ``__setstate__`` converts them, for example.
 HARMLESS: dict[str, str] = {
     f"tag:{tag} has lost: {kind} _has_warned": "It only limited a warning, and nothing reads it."
     for tag in ("Set", "replicated Set")
     for kind in ("attribute", "default")
 }
-HARMLESS["record:StoredCode has lost: initial: Dict[Str, Bytes] = ..."] = "Nothing reads it. Unknown keys are ignored."
+HARMLESS["record:snapshot/codes[0] has lost: initial: Dict[Str, Bytes] = ..."] = (
+    "Nothing reads it. Unknown keys are ignored."
+)
 HARMLESS |= {
     f"concoord_ray:{function} has lost: keyword name": "Programs call it, and replicated methods cannot."
     for function in ("backup", "flush", "init", "recover", "restart", "shutdown", "status", "take_over")
@@ -35,7 +38,7 @@ def changes(subject: str, recorded: list[str]) -> Iterator[str]:
     except (LookupError, AttributeError, ImportError):
         yield f"{subject} is gone"
         return
-    yield from (f"{subject} has lost: {fact}" for fact in recorded if fact not in facts)
+    yield from (f"{subject} has lost: {fact}" for fact in absent(recorded, facts))
     for fact in facts:
         kind, _, name = fact.partition(" ")
         if kind in ("attribute", "slot") and fact not in recorded and f"default {name}" not in facts:
@@ -53,6 +56,7 @@ def test_nothing_that_saved_data_can_refer_to_has_changed() -> None:
         ("concoord_ray.former_errors:CallTimeout", [], "is gone"),
         ("tag:Map._former_callback", [], "is gone"),
         ("tag:owning_array", ["parameter 0 dtype"], "has lost: parameter 0 dtype"),
+        ("record:refusal", ["0: Str # message"], "has lost: 0: Str # message"),
         ("tag:Yield", [], "has no default for the new slot value"),
     ],
 )
