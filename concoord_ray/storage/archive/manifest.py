@@ -64,11 +64,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     @property
     def config(self) -> Config:
         """The settings with which the run executes its log."""
-        known: dict[str, Any] = {
-            name: bool(value) if isinstance(getattr(_DEFAULTS, name), bool) else value
-            for name, value in self.settings.items()
-            if name in Config.__struct_fields__
-        }
+        known: dict[str, Any] = {name: self.settings[name] for name in Config.__struct_fields__ & self.settings.keys()}
         return Config(**known)
 
     @property
@@ -87,14 +83,13 @@ class RunInfo(msgspec.Struct, frozen=True):
 
 
 def numeric_settings(config: Config) -> dict[str, int | float]:
-    """Return the value for ``RunInfo.settings``. A switch becomes 0 or 1, since earlier releases read only numbers."""
+    """Return the value for ``RunInfo.settings``, which later clusters inherit.
+
+    ``archive_may_lose_calls`` is not among them: only its own settings may make a cluster unsafe.
+    """
     defaults = msgspec.structs.asdict(_DEFAULTS)
     values = {name: getattr(config, name) for name in defaults}
-    return {
-        name: int(value) if isinstance(value, bool) else value
-        for name, value in values.items()
-        if isinstance(value, (int, float)) and value != defaults[name]
-    }
+    return {name: value for name, value in values.items() if type(value) in (int, float) and value != defaults[name]}
 
 
 class SnapshotRef(msgspec.Struct, frozen=True):

@@ -249,9 +249,11 @@ def test_the_settings_of_an_earlier_release_become_synchronous() -> None:
 
 
 @pytest.mark.parametrize(("text", "may_lose"), [("1", True), ("True", True), ("0", False), ("false", False)])
-def test_the_switch_comes_from_the_environment_and_stays_in_the_archive(
+def test_the_switch_comes_from_the_environment_and_is_not_inherited(
     monkeypatch: pytest.MonkeyPatch, text: str, may_lose: bool
 ) -> None:
     monkeypatch.setenv("CONCOORD_ARCHIVE_MAY_LOSE_CALLS", text)
-    run = RunInfo("run", "here", 0, "disks", 1, "3", numeric_settings(Config(**with_environment({}))))
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(run), type=RunInfo).config.archive_may_lose_calls is may_lose
+    config = Config(**with_environment({"session_ttl_s": 33}))
+    assert config.archive_may_lose_calls is may_lose
+    run = RunInfo("run", "here", 0, "disks", 1, "3", numeric_settings(config))
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(run), type=RunInfo).config == Config(session_ttl_s=33.0)
