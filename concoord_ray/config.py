@@ -76,7 +76,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     archive: str = ""
     #: Without ``storage``, a call returns only when the archive has it. That takes one request to the bucket (about
     #: 50 ms; under constant load about $300 a month on S3), and calls wait in an outage. If True, calls never wait, and
-    #: the loss of the cluster loses those of the last second, or of the whole outage. A new cluster does not inherit it.
+    #: the loss of the cluster loses those of the last second, or of the whole outage. No later cluster inherits it.
     archive_may_lose_calls: bool = False
     #: How far back a point-in-time restore can go, counting only time in which the ensemble ran. Older data is deleted.
     archive_retention_s: float = 7 * 24 * 3600.0
