@@ -63,8 +63,6 @@ nav:
       - docs/running.md
       - docs/keeping-state.md
       - docs/two-clusters.md
-      - docs/upgrading.md
-      - docs/placement.md
       - deploy/README.md
       - deploy/kuberay/README.md
       - docs/monitoring.md
@@ -73,7 +71,6 @@ nav:
       - docs/how-it-works.md
       - docs/speed.md
       - docs/million-calls.md
-      - docs/internals.md
       - SECURITY.md
   - API reference:
       - reference/handles.md
@@ -93,9 +90,7 @@ nav:
       - docs/details.md
       - docs/glossary.md
       - CHANGELOG.md
-      - docs/history.md
   - Contributing:
       - CONTRIBUTING.md
       - ARCHITECTURE.md
       - docs/testing.md
-      - docs/releasing.md

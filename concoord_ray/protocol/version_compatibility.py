@@ -91,7 +91,8 @@ def too_old_error(origin: object) -> OtherVersion:
     """Return the error for saved state of a release before ``OLDEST_RELEASE``."""
     return OtherVersion(
         f"{origin} was written by a release before {OLDEST_RELEASE}, whose state concoord_ray {RELEASE} does not read. "
-        f"Nothing was changed. First take the state over with {OLDEST_RELEASE}: see the page 'Updating the package'."
+        f"Nothing was changed. First take the state over with {OLDEST_RELEASE}: "
+        "see the page 'Compatibility and updates'."
     )
 
 

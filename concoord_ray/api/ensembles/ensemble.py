@@ -185,7 +185,7 @@ def init(
 
     A setting that you omit is taken from its environment variable, such as ``CONCOORD_STORAGE``, then from the running
     ensemble, and then from the defaults in ``Config``. The manual covers [persistence](../docs/keeping-state.md),
-    [placement](../docs/placement.md) and [several clusters](../docs/two-clusters.md) in detail.
+    [placement](../docs/running.md) and [several clusters](../docs/two-clusters.md) in detail.
 
     Args:
         ensemble: The ensemble's name. Defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
