@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import opcode
 import os
 import sys
 import warnings
@@ -18,10 +17,6 @@ _BETWEEN = (__file__.rsplit(os.sep, 2)[0] + os.sep, contextlib.__file__)
 _ENTERING = ("__enter__", "__aenter__")
 #: A site is stored in the log and in the state, so each of its strings is truncated to this many final characters.
 _MAX_CHARACTERS = 200
-#: The instruction with which ``await`` begins.
-_GET_AWAITABLE = bytes([opcode.opmap["GET_AWAITABLE"]])
-#: From Python 3.11 on, a call instruction is followed by an inline cache of zeros, shorter than this.
-_CACHE_BYTES = 32
 
 #: A file, a line number, the enclosing function, and whether the line enters a ``with`` block.
 SourceLine = tuple[str, int, str, bool]
@@ -50,9 +45,10 @@ def warn_if_awaited(method: str, result: object) -> None:
     frame = sys._getframe(1).f_back
     if frame is None or not frame.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
         return
-    start = frame.f_lasti + 2  # The bytecode after the call instruction, which has two bytes.
-    following = frame.f_code.co_code[start : start + _CACHE_BYTES].lstrip(b"\0")  # Skip the call's inline cache.
-    if following.startswith(_GET_AWAITABLE) and not inspect.isawaitable(result):
+    # Few callers block in a coroutine, so the others need not load this.
+    from concoord_ray.interpreter.cpython.code_objects import awaits_next  # noqa: PLC0415
+
+    if awaits_next(frame) and not inspect.isawaitable(result):
         text = (
             f"{method}() has blocked, and has returned its result, which cannot be awaited. Write: await "
             f"handle.{method}.aio(...)"

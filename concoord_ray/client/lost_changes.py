@@ -15,7 +15,7 @@ from itertools import islice
 from types import CodeType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
-from concoord_ray.interpreter.value_uses import CREATED_ITEM, ITEM, Mutation, dropped_change
+from concoord_ray.interpreter.cpython.value_uses import CREATED_ITEM, ITEM, Mutation, dropped_change
 from concoord_ray.protocol.commands import PLAIN_TYPES
 
 _CONTAINERS = frozenset({list, dict, set, bytearray, deque, defaultdict, OrderedDict, Counter})

@@ -3,6 +3,6 @@
 - At import, ``aliases`` gives modules the names that they had in ConCoord.
 - While the process runs, ``allocator`` decides when freed memory returns to the system.
 - ``process_stat`` reads a process's state, parent and times from Linux.
-- ``value_uses`` reads in bytecode what a statement does with a value.
+- ``cpython`` has all that depends on its bytecode, or on the layout of its objects in memory.
 - At exit, ``exit_steps`` orders the cleanup, and ``thread_pool`` keeps working after Python has stopped its own pools.
 """

@@ -15,7 +15,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any, TypeVar
 
-from concoord_ray.interpreter.value_uses import only_changes_argument
+from concoord_ray.interpreter.cpython.value_uses import only_changes_argument
 from concoord_ray.objects.watch_history import Watchable
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime import coroutines

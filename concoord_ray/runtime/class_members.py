@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod
-from types import CodeType, FunctionType, MethodType
+from types import FunctionType, MethodType
 from typing import Any, TypeVar
 
 #: The limit on unwrapping, since an object with a ``__getattr__`` may have an endless chain of ``__wrapped__``.
@@ -134,14 +134,6 @@ def is_function_proxy(kind: type) -> bool:
 def proxy_parts(proxy: Any) -> list[Any]:
     """Return the arguments from which wrapt has built a function proxy."""
     return [proxy.__wrapped__, proxy._self_wrapper, proxy._self_enabled]
-
-
-def nested_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from nested_code(constant)
 
 
 def user_defined_attribute(cls: type, name: str) -> Any:

@@ -7,15 +7,15 @@ and so on. A method that declares the parameter ``_concoord_command`` receives i
 
 from __future__ import annotations
 
-import dis
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial, wraps
 from inspect import Parameter
-from types import CellType, CodeType, CoroutineType, FunctionType, MethodType
+from types import CellType, CoroutineType, FunctionType, MethodType
 from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.interpreter.cpython.code_objects import can_suspend
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Shape
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.accepted_calls import OPERATORS
@@ -50,7 +50,6 @@ _FLAGS = {
     _BY_RECEIPT: MethodFlag.BY_RECEIPT,
     _AUDITED: MethodFlag.AUDITED,
 }
-_AWAITING = frozenset({dis.opmap["GET_AWAITABLE"], dis.opmap["GET_ANEXT"]})
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
 
@@ -431,11 +430,6 @@ def run_to_completion(coroutine: Any) -> Any:
         f"{coroutine.__qualname__} awaits something that is not ready, but a @readonly method or the callback of "
         f"concoord.call_later cannot wait. It has run up to there. Await in a method that is not @readonly."
     )
-
-
-def can_suspend(code: CodeType) -> bool:
-    """Return whether bytecode has an ``await``, an ``async with`` or an ``async for``."""
-    return not _AWAITING.isdisjoint(code.co_code[::2])  # An instruction is two bytes, and its opcode is the first.
 
 
 def method_flags(cls: type) -> dict[str, int]:

@@ -13,7 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment
 from concoord_ray.runtime.pickling.python_types.thread_locks import RLock
 
 _real_acquire = RLock.acquire

@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.executor.sandbox import hash_of_none, stdlib_patches
+from concoord_ray.interpreter.cpython import hash_of_none, object_fields, set_layouts, stdlib_patches
 from concoord_ray.runtime import hash_numbers
-from concoord_ray.runtime.pickling.python_types import corrections, set_layouts
 
 
 def do_nothing(*_: Any) -> None:
@@ -24,9 +23,9 @@ def on_a_copy(field_of: Any) -> Any:
 @pytest.mark.parametrize(
     ("owner", "write", "broken", "probe"),
     [
-        (corrections, "_set_dict", do_nothing, corrections._can_replace_dicts),
-        (corrections, "_swap_fields", do_nothing, corrections._can_move_in_deques),
-        (corrections, "_index_of", on_a_copy(corrections._index_of), corrections._can_move_indexes),
+        (object_fields, "_set_dict", do_nothing, object_fields._can_replace_dicts),
+        (object_fields, "_swap_fields", do_nothing, object_fields._can_move_in_deques),
+        (object_fields, "_index_of", on_a_copy(object_fields._index_of), object_fields._can_move_indexes),
         (set_layouts, "_write_table", do_nothing, set_layouts._can_copy_layouts),
         (hash_of_none, "tp_hash", on_a_copy(hash_of_none.tp_hash), hash_of_none.can_set_hashes),
         (hash_numbers, "_cached_hash", on_a_copy(hash_numbers._cached_hash), hash_numbers._can_clear_hashes),

@@ -78,8 +78,6 @@ def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> No
     users = {where.partition(":")[0] for where, node in nodes if is_random(node) and is_in_core(where)}
     assert users == {
         "concoord_ray/runtime/pickling/ray_types/actor_handles.py",  # In callers, it hashes a handle as Ray does.
-        "concoord_ray/runtime/pickling/python_types/corrections.py",  # It writes the fields of iterators.
-        "concoord_ray/runtime/pickling/python_types/set_layouts.py",  # It fills the hash tables of sets.
         "concoord_ray/protocol/result_pieces.py",  # Only the leader hashes a result, to tell its pickles apart.
         "concoord_ray/runtime/hash_numbers.py",  # It gives objects hashes that do not depend on their addresses.
         "concoord_ray/runtime/safe_repr.py",  # It fills the memo of ``copy.deepcopy``.

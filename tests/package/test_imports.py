@@ -153,6 +153,7 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
     loaded = loaded_by("executor.process")
     assert folders_of(loaded) == {
         "coroutines",
+        "cpython",
         "executor",
         "net",
         "on_ray",

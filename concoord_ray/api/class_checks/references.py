@@ -16,7 +16,8 @@ from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from concoord_ray.api.class_checks.data_flow import CALL, CALLS, ITEM, Action, Operation, Root, Value, operations_of
-from concoord_ray.runtime.class_members import find_definition, functions_in, nested_code, without_additions
+from concoord_ray.interpreter.cpython.code_objects import nested_code
+from concoord_ray.runtime.class_members import find_definition, functions_in, without_additions
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 
 CONTAINERS = list, dict, set, deque, bytearray

@@ -8,21 +8,20 @@ or a counter, and is left out. Libraries count by name, so that their updates ch
 from __future__ import annotations
 
 import dataclasses
-import dis
 import functools
 import inspect
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import Enum
-from itertools import pairwise
 from pathlib import PurePath
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from concoord_ray.api.durable_map.map_hashes import NOT_PLAIN, as_comparable, is_service, is_users_module, unbound
-from concoord_ray.runtime.class_members import functions_in, nested_code
-from concoord_ray.runtime.pickling.class_versions.bytecode import changed_by, variables_of
+from concoord_ray.interpreter.cpython.variable_uses import NameUses
+from concoord_ray.runtime.class_members import functions_in
+from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import hash_text, read_bytecode, source_in
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_behind, task_parts
@@ -30,8 +29,6 @@ from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
 
 #: A stand-in for a function or a class in a variable's value. The hash of the code covers it.
 _CODE = "<code>"
-_LOADS_VARIABLE = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
-_LOADS_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 _CONSTRUCTORS = ("__init__", "__post_init__")
 #: Where Ray unpacks a job's files. The name differs in each cluster, and after an edit of any file.
 _FOLDER_OF_JOB = re.compile(r"/\S*?/runtime_resources/(?:working_dir|py_modules)_files/[^/]+")
@@ -70,7 +67,7 @@ class _SourceWalk:
         #: The attributes that the function itself assigns to, as in ``self.n_calls += 1``.
         self._assigned: set[str] = set()
         for function in (*functions_in(root), *functions_in(call)):
-            self._assigned.update(_operands(_steps_of(function), "STORE_ATTR"))
+            self._assigned.update(NameUses(function.__code__).assigned_attributes())
 
     def finish(self) -> tuple[dict[str, bytes], dict[str, bytes]]:
         """Follow all code and attributes that were found. Return the hashes of the code, and of the variables."""
@@ -184,17 +181,17 @@ class _SourceWalk:
 
     def _add_function(self, function: FunctionType) -> None:
         code = function.__code__
-        steps = _steps_of(function)
+        uses = NameUses(code)
         self._code.append(code)
-        self._read.update(_operands(steps, *_LOADS_ATTRIBUTE))
-        self._note_changes(function, steps)
+        self._read.update(uses.read_attributes())
+        self._note_changes(function, uses)
         variables = variables_of(function)
         for name, value in (variables.globals | variables.bound).items():
             if name not in variables.globals and name not in code.co_freevars:  # A parameter's default.
                 self.add_variable(f"{code.co_name}.{name}", value)
                 continue
             # Of ``args.factor``, only that attribute counts. Another one may be an option such as ``--verbose``.
-            fields = _fields_read(name, steps)
+            fields = uses.fields_read(name)
             is_record = fields and not (callable(value) or inspect.ismodule(value) or is_service(value))
             attributes = _attributes_of(value) if is_record and as_comparable(value) is not NOT_PLAIN else {}
             if attributes and attributes.keys() >= set(fields):
@@ -203,17 +200,17 @@ class _SourceWalk:
             elif not _is_dunder(name):  # ``__file__`` differs in each job.
                 self.add_variable(name, value)
 
-    def _note_changes(self, function: FunctionType, steps: list[dis.Instruction]) -> None:
-        changed = _changed_by(function.__code__, steps)
+    def _note_changes(self, function: FunctionType, uses: NameUses) -> None:
+        changed = uses.changed_variables()
         if function not in self._owners:
             self._changed |= changed
             return
         cls, name = self._owners[function]
-        assigned = _operands(steps, "STORE_ATTR")
+        assigned = uses.assigned_attributes()
         if name in _CONSTRUCTORS:  # It fills in the attributes that it has created, which are then settings.
             changed -= assigned - vars(cls).keys()
-        else:
-            changed |= {f"{cls.__name__}.{attribute}" for attribute in _updated_attributes(steps)}
+        else:  # It both reads and assigns to a counter, or to a lazy connection.
+            changed |= {f"{cls.__name__}.{attribute}" for attribute in assigned & uses.read_attributes()}
         self._method_changes.append((name, changed))
 
     def _add_class(self, cls: type) -> None:
@@ -272,31 +269,3 @@ def _attributes_of(value: Any) -> dict[str, Any]:
 
 def _is_slot(name: str, member: Any) -> bool:
     return inspect.ismemberdescriptor(member) and not _is_dunder(name)
-
-
-def _steps_of(function: FunctionType) -> list[dis.Instruction]:
-    steps = (step for code in nested_code(function.__code__) for step in dis.get_instructions(code))
-    return [step for step in steps if step.opname != "EXTENDED_ARG"]
-
-
-def _operands(steps: Iterable[dis.Instruction], *opnames: str) -> set[str]:
-    return {step.argval for step in steps if step.opname in opnames}
-
-
-def _changed_by(code: CodeType, steps: list[dis.Instruction]) -> set[str]:
-    """Return the names of the variables that a function changes."""
-    # ``model.config.rate = rate`` does not change the variable ``rate``.
-    only_read = _operands(steps, "STORE_ATTR") & _operands(steps, *_LOADS_VARIABLE) - _operands(steps, "STORE_GLOBAL")
-    nonlocals = _operands(steps, "STORE_DEREF").intersection(code.co_freevars)
-    return set(changed_by(code)) - only_read | nonlocals
-
-
-def _updated_attributes(steps: list[dis.Instruction]) -> set[str]:
-    """Return the attributes that a function both reads and assigns to, as for a counter or a lazy connection."""
-    return _operands(steps, "STORE_ATTR") & _operands(steps, *_LOADS_ATTRIBUTE)
-
-
-def _fields_read(variable: str, steps: list[dis.Instruction]) -> list[str]:
-    """Return the attributes of a variable that a function reads; none if it also uses the variable as a whole."""
-    uses = [after for step, after in pairwise(steps) if step.opname in _LOADS_VARIABLE and step.argval == variable]
-    return sorted({use.argval for use in uses}) if all(use.opname in _LOADS_ATTRIBUTE for use in uses) else []

@@ -26,10 +26,11 @@ from concoord_ray.api.class_checks.library_state import methods_that_lose_state
 from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
+from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.on_ray.caller.actor_compatibility import option_of_method, with_num_returns
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
 from concoord_ray.protocol.deployments import OWN_CLASS, Fingerprints
-from concoord_ray.runtime.class_members import OnClass, functions_in, is_builtin, nested_code
+from concoord_ray.runtime.class_members import OnClass, functions_in, is_builtin
 from concoord_ray.runtime.coroutines.checks import (
     async_functions,
     check_asyncio,

@@ -33,7 +33,7 @@ from concoord_ray.executor.outgoing.mailbox import Acquire, CallRef, Mailbox
 from concoord_ray.executor.outgoing.outbox import calling_line
 from concoord_ray.executor.outgoing.refs import Ref
 from concoord_ray.inputs.durations import Duration
-from concoord_ray.interpreter.value_uses import is_statement
+from concoord_ray.interpreter.cpython.value_uses import is_statement
 from concoord_ray.protocol.callers import NO_JOB, BlockId, CallSite
 from concoord_ray.protocol.commands import FURTHER_REF, BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, keyed_name, text_of_key

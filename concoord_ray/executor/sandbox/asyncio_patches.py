@@ -11,8 +11,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from concoord_ray.executor.sandbox.hash_of_none import HashedInPython, can_set_hashes, tp_hash
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, is_immutable
+from concoord_ray.interpreter.cpython.hash_of_none import HashedInPython, can_set_hashes, tp_hash
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch, is_immutable
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import added_method
 from concoord_ray.runtime.context import sandboxed_call

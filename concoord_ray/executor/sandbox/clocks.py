@@ -27,7 +27,7 @@ from concoord_ray.executor.sandbox.local_time import (
     zone_of,
 )
 from concoord_ray.executor.sandbox.sandbox_scope import calling_code
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, Redirect
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.runtime.context import CallContext
 

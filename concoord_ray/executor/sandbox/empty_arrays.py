@@ -14,7 +14,7 @@ from functools import wraps
 from types import BuiltinFunctionType
 from typing import Any
 
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, Redirect
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch, Redirect
 
 
 def _is_uninitialized(array: Any) -> bool:

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from concoord_ray.executor.sandbox.stdlib_patches import Patch
+from concoord_ray.interpreter.cpython.stdlib_patches import Patch
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, sandboxed_call
 

@@ -21,8 +21,8 @@ from hashlib import shake_256
 from typing import Any
 
 from concoord_ray.executor.sandbox.sandbox_scope import calling_code
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
 from concoord_ray.executor.sandbox.unused_seeds import refuse_unused_seed
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch
 from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
 
 _SEED_BYTES = 32

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NoReturn
 
-from concoord_ray.executor.sandbox.stdlib_patches import Patch
+from concoord_ray.interpreter.cpython.stdlib_patches import Patch
 from concoord_ray.protocol.commands import MethodFlag, any_has
 from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.context import current, sandboxed_call

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch
 from concoord_ray.protocol.monitoring import MethodMetric
 from concoord_ray.runtime.context import sandboxed_call
 

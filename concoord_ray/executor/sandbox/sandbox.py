@@ -30,8 +30,8 @@ from concoord_ray.executor.sandbox.randomness import RANDOM_FUNCTIONS, draws_of,
 from concoord_ray.executor.sandbox.ray_functions import ray_patches
 from concoord_ray.executor.sandbox.ray_metrics import metrics_patches
 from concoord_ray.executor.sandbox.side_effects import torch_save_patches
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, IgnoredWarning, Patch, Redirect, check_effects
 from concoord_ray.executor.sandbox.thread_locks import lock_patches
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, IgnoredWarning, Patch, Redirect, check_effects
 from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
 from concoord_ray.runtime.pickling.random_generators import register_shared, well_known
 

@@ -23,8 +23,8 @@ from types import FrameType
 from typing import Any
 
 from concoord_ray.errors import NotDeterministic
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch
 from concoord_ray.protocol.commands import MethodFlag, may_need_log
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.printed_text import TextKind

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from concoord_ray.executor.sandbox.sandbox_scope import calling_code
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch
 from concoord_ray.runtime.pickling.python_types.thread_locks import Lock
 
 _real_acquire = Lock.acquire

@@ -390,7 +390,7 @@ class Method(Generic[P, R]):
         result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
         if type(result) not in PLAIN_TYPES:
             from concoord_ray.client.lost_changes import refuse_lost_change  # noqa: PLC0415
-            from concoord_ray.interpreter.value_uses import AWAITED  # noqa: PLC0415
+            from concoord_ray.interpreter.cpython.value_uses import AWAITED  # noqa: PLC0415
 
             refuse_lost_change(result, AWAITED, self._handle._info.methods)
         return result

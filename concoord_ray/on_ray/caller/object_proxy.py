@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Protocol
 
 from concoord_ray.client import calls
 from concoord_ray.client.lost_changes import refuse_lost_change
-from concoord_ray.interpreter.value_uses import AWAITED, is_read_to_end, takes_items_from_self
+from concoord_ray.interpreter.cpython.value_uses import AWAITED, is_read_to_end, takes_items_from_self
 from concoord_ray.protocol.commands import (
     PLAIN_TYPES,
     PROXY_CALL,

@@ -43,7 +43,7 @@ _PROGRAM = (
     "import site; site.main(); sys.path[:] = sys.argv[4:]; "
     "from concoord_ray.executor.process import main; main(int(sys.argv[1]), int(sys.argv[2]))"
 )
-_SANDBOX_FOLDER = Path(__file__).parents[2] / "executor" / "sandbox"
+_CPYTHON_FOLDER = Path(__file__).parents[2] / "interpreter" / "cpython"
 #: The thread pools of numerical libraries do not survive a fork.
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 #: The signal's name and the innermost frame in a report of ``faulthandler``.
@@ -89,7 +89,7 @@ class ExecutorProcess:
         descriptors = self._other_end.fileno(), self._file
         with CONSOLE.pipe_to(1) as stdout, CONSOLE.pipe_to(2) as stderr:  # Relayed to this process's own streams.
             self._spawned = subprocess.Popen(
-                [sys.executable, "-u", "-S", "-c", _PROGRAM, *map(str, (*descriptors, _SANDBOX_FOLDER, *sys.path))],
+                [sys.executable, "-u", "-S", "-c", _PROGRAM, *map(str, (*descriptors, _CPYTHON_FOLDER, *sys.path))],
                 stdin=subprocess.PIPE,
                 stdout=stdout,
                 stderr=stderr,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import dis
 import gc
 import linecache
 import sys
@@ -17,12 +16,13 @@ from types import CodeType, FunctionType
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advice_on_patches
-from concoord_ray.runtime.class_members import functions_in, nested_code, without_additions
+from concoord_ray.interpreter.cpython.code_objects import YIELDS, can_suspend, nested_code
+from concoord_ray.interpreter.cpython.variable_uses import NameUses
+from concoord_ray.runtime.class_members import functions_in, without_additions
 from concoord_ray.runtime.coroutines.asyncio_private import failed_assumption
 from concoord_ray.runtime.coroutines.compiler import compile_program
 from concoord_ray.runtime.coroutines.frames import NO_SOURCE, NO_SOURCE_ADVICE
 from concoord_ray.runtime.coroutines.source import (
-    YIELDS,
     AsyncSource,
     attached_source,
     has_async_code,
@@ -32,7 +32,6 @@ from concoord_ray.runtime.coroutines.source import (
     read_source,
 )
 from concoord_ray.runtime.coroutines.syntax import Unsupported, nodes_in_scope
-from concoord_ray.runtime.methods import can_suspend
 
 _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
@@ -83,10 +82,7 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
     """
     variables = {name: value for base in cls.__mro__ for name, value in vars(base).items()}
     for function in user_functions:
-        instructions = (
-            instruction for code in nested_code(function.__code__) for instruction in dis.get_instructions(code)
-        )
-        names = [instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"]
+        names = NameUses(function.__code__).loaded_globals()
         variables |= {name: function.__globals__.get(name) for name in names}
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             # Record only primitives, or a decorator's variable of the same name could hide one. Unlike

@@ -41,7 +41,7 @@ from contextlib import contextmanager
 from types import CodeType
 from typing import Any, NamedTuple
 
-from concoord_ray.runtime.class_members import nested_code
+from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.runtime.coroutines.source import SCOPES, AsyncSource, FunctionNode, compile_inside, has_source
 from concoord_ray.runtime.coroutines.syntax import (
     COMPREHENSIONS,

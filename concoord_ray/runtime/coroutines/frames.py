@@ -25,14 +25,14 @@ from enum import Enum
 from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType
 from typing import Any, NoReturn
 
+from concoord_ray.interpreter.cpython.code_objects import YIELDS, can_suspend
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.compiler import AwaitSite, Program, bare_yields, program_for
 from concoord_ray.runtime.coroutines.contexts import as_user_variable
 from concoord_ray.runtime.coroutines.generators import AsyncGenerator, Generator, UntilYield, Yield, next_or_default
-from concoord_ray.runtime.coroutines.source import YIELDS, AsyncSource, attached_source, is_imported, read_source
+from concoord_ray.runtime.coroutines.source import AsyncSource, attached_source, is_imported, read_source
 from concoord_ray.runtime.coroutines.syntax import Unsupported
-from concoord_ray.runtime.methods import can_suspend
 from concoord_ray.runtime.safe_repr import identity
 
 NO_SOURCE = "has no source text, as when it was typed into an interpreter"

@@ -15,8 +15,9 @@ from contextvars import Context
 from types import CellType, CodeType, CoroutineType, FunctionType, TracebackType
 from typing import Any
 
+from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.class_members import functions_in, nested_code
+from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.coroutines import asyncio_private, contexts
 from concoord_ray.runtime.coroutines.compiler import compile_original
 from concoord_ray.runtime.coroutines.frames import Definition, arguments_of, has_started

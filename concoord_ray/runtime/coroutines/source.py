@@ -10,7 +10,6 @@ from __future__ import annotations
 import __future__
 
 import ast
-import dis
 import functools
 import importlib
 import inspect
@@ -21,8 +20,8 @@ from collections.abc import Callable, Iterable, Iterator
 from types import CodeType
 from typing import Any, NamedTuple
 
+from concoord_ray.interpreter.cpython.code_objects import RESUMABLE, comparison_key, nested_code
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.class_members import nested_code
 
 #: Identifies the last constant of bytecode that has its lines attached: ``(MARK, ((line number, text), ...))``.
 MARK = "concoord source"
@@ -34,9 +33,6 @@ OLDER = "__concoord_older__"
 
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
-#: The code flags of generators, and of all functions whose source is needed.
-YIELDS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_RESUMABLE = inspect.CO_COROUTINE | YIELDS
 
 
 @stored("AsyncSource")
@@ -92,7 +88,7 @@ def needs_source(code: CodeType) -> bool:
 
 def is_resumable(code: CodeType) -> bool:
     """Return whether bytecode is that of an ``async def``, or of a ``def`` with a ``yield``."""
-    return bool(code.co_flags & _RESUMABLE) and not code.co_name.startswith("<")
+    return bool(code.co_flags & RESUMABLE) and not code.co_name.startswith("<")
 
 
 def is_imported(namespace: dict[str, Any]) -> bool:
@@ -226,24 +222,6 @@ def _rewriter_of(code: CodeType, text: str) -> _Rewriter:
     rewriting = importlib.import_module("_pytest.assertion.rewrite")
     config = next((hook.config for hook in sys.meta_path if isinstance(hook, rewriting.AssertionRewritingHook)), None)
     return functools.partial(rewriting.rewrite_asserts, source=text.encode(), config=config)
-
-
-def comparison_key(value: Any) -> Any:
-    """Return a comparison key for bytecode or a constant that ignores where it was defined, such as line numbers."""
-    kind = type(value)
-    if kind is CodeType:
-        steps: list[tuple[int, Any]] = []
-        for step in dis.get_instructions(value):
-            is_constant = step.opcode in dis.hasconst
-            if step.opname == "STORE_NAME" and step.argval == "__firstlineno__":
-                steps.pop()  # The previous instruction loads the line number of a nested class.
-            steps.append((step.opcode, comparison_key(value.co_consts[step.arg]) if is_constant else step.argval))
-        return steps, inspect.getargs(value), value.co_flags & _RESUMABLE, getattr(value, "co_exceptiontable", b"")
-    if kind in (tuple, frozenset):
-        return kind(map(comparison_key, value))
-    if kind is str:  # The qualified name of a nested class is a constant, and includes the enclosing functions.
-        return value.rpartition(".<locals>.")[2]
-    return hex(value) if kind is int else repr(value), kind  # ``==`` would equate 1 with 1.0, and 0.0 with -0.0.
 
 
 def compile_inside(

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from types import CodeType, FunctionType
 from typing import Any
 
-from concoord_ray.runtime.class_members import nested_code
+from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.runtime.coroutines.frame_values import stopped_generators
 from concoord_ray.runtime.coroutines.frames import Definition, Frame
 from concoord_ray.runtime.coroutines.source import OLDER, AsyncSource, attached_source

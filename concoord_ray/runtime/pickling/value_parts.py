@@ -29,6 +29,7 @@ from operator import length_hint
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from concoord_ray.interpreter.cpython.object_fields import has_no_c_fields
 from concoord_ray.protocol.checksums import crc32
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.pickling import random_generators
@@ -63,8 +64,6 @@ _PICKLING_HOOKS = frozenset(
     {"__reduce__", "__reduce_ex__", "__getstate__", "__getnewargs__", "__getnewargs_ex__", "__getattribute__"}
     | {"__slots__"}
 )
-#: The size of an instance that has no state in C.
-_ORDINARY_BYTES = type("Ordinary", (), {}).__basicsize__
 
 #: Returns the hash of a buffer: ``checksum_of`` or ``strong_hash_of``.
 Hash = Callable[[Any], bytes]
@@ -124,7 +123,7 @@ def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
 def consists_of_dict(cls: type) -> bool:
     """Return whether the ``__dict__`` of an instance is all that ``parts_of`` would find."""
     bases = cls.__mro__[:-1]
-    is_written_in_python = type(cls) is type and cls.__basicsize__ == _ORDINARY_BYTES and not cls.__itemsize__
+    is_written_in_python = type(cls) is type and has_no_c_fields(cls)
     if not (is_written_in_python and bases and cls.__dictoffset__):
         return False
     # Some classes of these two packages have a custom reader, or internal caches.

@@ -30,6 +30,7 @@ import msgspec
 import concoord_ray as concoord
 from concoord_ray.client import caller_names, calls, current_grant
 from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.protocol.applied import LeaseGranted
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import IN_TASK
@@ -47,7 +48,6 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.runtime.class_members import nested_code
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
 from concoord_ray.testing import clock
 from concoord_ray.testing import replica as replica_module

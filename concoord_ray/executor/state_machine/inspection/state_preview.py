@@ -7,14 +7,14 @@ If those bytes are small, they are sent to the caller, which renders them. ``Bui
 
 from __future__ import annotations
 
-import dis
 from collections.abc import Callable, Iterable
-from itertools import islice, pairwise
+from itertools import islice
 from types import FunctionType
 from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.interpreter.cpython.variable_uses import attributes_read_from_self
 from concoord_ray.objects.bases import Builtin
 from concoord_ray.objects.values import AtomicReference, Map, Set
 from concoord_ray.protocol.reports import StateEntry
@@ -92,17 +92,10 @@ def _has_summary(instance: Any) -> bool:
         return False
     code = method.__code__
     attributes = attributes_of(instance)
-    read = []
-    for step, following in pairwise(dis.get_instructions(code)):
-        names = step.argval if type(step.argval) is tuple else (step.argval,)  # 3.13 fuses two loads into one.
-        if "FAST" in step.opname and code.co_varnames[0] in names:  # It accesses ``self``, the first local.
-            if (
-                names[-1] != code.co_varnames[0]
-                or following.opname != "LOAD_ATTR"
-                or following.argval not in attributes
-            ):
-                return False
-            read.append(attributes[following.argval])
+    names = attributes_read_from_self(code)
+    if names is None or any(name not in attributes for name in names):
+        return False
+    read = [attributes[name] for name in names]
     is_small = size_of(read, {}, _MAX_SUMMARY_BYTES) is not None  # Below, ``super()`` could hide a use of ``self``.
     return bool(read) and "super" not in code.co_names and is_small and is_repr_affordable(read)
 

@@ -12,8 +12,9 @@ from types import FunctionType
 from typing import Any
 
 from concoord_ray.executor.state_machine.tables.groups import Record
+from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.protocol.commands import needs_log
-from concoord_ray.runtime.class_members import cached_by_class, functions_in, is_builtin, nested_code, without_additions
+from concoord_ray.runtime.class_members import cached_by_class, functions_in, is_builtin, without_additions
 
 _METHODS = FunctionType, classmethod, staticmethod, property
 _IO = re.compile(

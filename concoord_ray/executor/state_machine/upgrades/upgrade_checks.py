@@ -9,16 +9,15 @@ The keys of a family (one object per key) mostly have the same reasons, so each 
 from __future__ import annotations
 
 import decimal
-import dis
 import inspect
 from abc import ABCMeta
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
-from itertools import pairwise
 from types import FunctionType, MemberDescriptorType
 from typing import Any, NamedTuple
 
 from concoord_ray.errors import UpgradeRefused
+from concoord_ray.interpreter.cpython.code_objects import returns_a_call
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.brief_repr import StateRepr
 from concoord_ray.runtime.class_members import find_definition, functions_in, user_defined_hash
@@ -432,8 +431,7 @@ def _seems_to_return_awaitable(method: Any, instance: Any) -> bool:
     It must return the result of a call, and use an async function, asyncio or Ray.
     """
     for function in functions_in(method):
-        steps = pairwise(step.opname for step in dis.get_instructions(function))
-        if not any(first.startswith("CALL") and second == "RETURN_VALUE" for first, second in steps):
+        if not returns_a_call(function.__code__):
             continue
         names = function.__code__.co_names
         variables = variables_of(function)

@@ -21,10 +21,12 @@ from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.interpreter.cpython.code_objects import comparison_key, nested_code
+from concoord_ray.interpreter.cpython.variable_uses import changed_by
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import functions_in, nested_code
-from concoord_ray.runtime.coroutines.source import attached_source, comparison_key, find_source, has_source
-from concoord_ray.runtime.pickling.class_versions.bytecode import changed_by, variables_of
+from concoord_ray.runtime.class_members import functions_in
+from concoord_ray.runtime.coroutines.source import attached_source, find_source, has_source
+from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import abc
 import dataclasses
-import dis
 import enum
 import functools
 import hashlib
@@ -42,11 +41,13 @@ from types import (
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
+from concoord_ray.interpreter.cpython.code_objects import nested_code, parts_for_version
+from concoord_ray.interpreter.cpython.variable_uses import changed_by, directly_assigned_attributes, imported_by
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import is_function_proxy, nested_code, proxy_parts, without_additions
+from concoord_ray.runtime.class_members import is_function_proxy, proxy_parts, without_additions
 from concoord_ray.runtime.coroutines.contexts import default_of
-from concoord_ray.runtime.pickling.class_versions.bytecode import changed_by, imported_by, variables_of
+from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.class_names import full_name_of, name_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import (
@@ -85,8 +86,6 @@ _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", 
 #: Whether Python evaluates annotations lazily. It then stores them in a class under the following names.
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annotate_func__"})
-#: The flag that a function has from Python 3.14 on if its first constant is a docstring.
-_HAS_DOCSTRING = 1 << 26
 
 #: For each module that is sent by value, the names of the attributes that code uses. ``_used_content`` adds to them
 #: whenever the version of a class is computed, and ``used_part`` sends only these attributes.
@@ -232,7 +231,7 @@ def _slots_among(members: dict[str, Any]) -> tuple[str, ...]:
 def _attributes_assigned_by(function: Any) -> tuple[str, ...]:
     if type(function) is not FunctionType:
         return ()
-    return tuple(sorted({step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"}))
+    return tuple(sorted(directly_assigned_attributes(function.__code__)))
 
 
 class CodeGraph:
@@ -564,32 +563,6 @@ def used_part(module: ModuleType) -> dict[str, Any]:
     return {name: value for name, value in vars(module).items() if name in names and name not in _OF_IMPORT}
 
 
-def _bytecode_parts(code: CodeType) -> list[Any]:
-    """Return the values to hash for a code object: everything except its file, line numbers and docstring."""
-    steps = code.co_code
-    consts = original_constants(code)  # Without the source lines that this package attaches.
-    if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.
-        used = list(dis.get_instructions(code))
-        steps = repr([(step.opcode, 0 if step.opcode in dis.hasconst else step.arg) for step in used]).encode()
-        consts = tuple(step.argval for step in used if step.opcode in dis.hasconst)
-    elif consts and type(consts[0]) is str and not code.co_name.startswith("<"):  # A comprehension has no docstring.
-        consts = (None, *consts[1:])  # A function without a docstring has None there.
-    return [
-        code.co_name,
-        code.co_argcount,
-        code.co_posonlyargcount,
-        code.co_kwonlyargcount,
-        code.co_flags & ~_HAS_DOCSTRING,
-        steps,
-        consts,
-        code.co_names,
-        code.co_varnames,
-        code.co_freevars,
-        code.co_cellvars,
-        getattr(code, "co_exceptiontable", b""),
-    ]
-
-
 def _parts_of_code(value: Any) -> list[Any] | None:
     """Return the parts of a piece of code that plain pickle refuses or writes by name; None for any other value."""
     if is_function_proxy(type(value)):
@@ -607,7 +580,7 @@ def _cell_parts(cell: CellType) -> list[Any]:
 
 #: How to read the pieces of code that plain pickle refuses, or would write by name.
 _PARTS_OF: dict[Any, Callable[[Any], list[Any]]] = {
-    CodeType: _bytecode_parts,
+    CodeType: lambda code: parts_for_version(code, original_constants(code)),  # Without the attached source lines.
     CellType: _cell_parts,
     ContextVar: default_of,
     LruCache: lambda cached: [cached.__wrapped__, cached.cache_parameters()],

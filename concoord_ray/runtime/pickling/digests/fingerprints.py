@@ -12,17 +12,17 @@ gives such a retry the same hash, by ignoring what that round trip changes in py
 from __future__ import annotations
 
 import copy
-import dis
 import enum
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from types import CodeType, FunctionType
 from typing import Any, cast
 
 import cloudpickle
 
+from concoord_ray.interpreter.cpython.code_objects import parts_for_fingerprint
+from concoord_ray.interpreter.cpython.variable_uses import NameUses
 from concoord_ray.protocol.commands import encode_plain
-from concoord_ray.runtime.class_members import nested_code
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, Items, counts_as, reader_of
@@ -211,8 +211,7 @@ class ExactHasher:
             if issubclass(cls, type):
                 return [self._name_class(counts_as(value)), value.__name__]
             if cls is CodeType:
-                parameters = value.co_varnames[: value.co_argcount + value.co_kwonlyargcount]
-                return [value.co_code, value.co_consts, value.co_names, value.co_argcount, parameters]
+                return parts_for_fingerprint(value)
             parts = parts_of(value, info, self._select_attributes)
             if cls is FunctionType and not _is_known_by_name(value):  # Different lambdas or closures may share a name.
                 parts += _code_and_variables(value)
@@ -293,12 +292,9 @@ def _is_known_by_name(function: FunctionType) -> bool:
 def _code_and_variables(function: FunctionType) -> list[Any]:
     """Return a function's code, and all values that are sent with it."""
     namespace = function.__globals__ if goes_by_value(function) else {}
-    used = {name: namespace[name] for name in _loaded_globals(function.__code__) if name in namespace}
+    used = {
+        name: namespace[name]
+        for name in NameUses(function.__code__).loaded_globals(in_class_bodies=True)
+        if name in namespace
+    }
     return [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__, used]
-
-
-def _loaded_globals(code: CodeType) -> Iterator[str]:
-    for inner in nested_code(code):
-        for step in dis.get_instructions(inner):
-            if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
-                yield step.argval

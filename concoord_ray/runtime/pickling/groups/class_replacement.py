@@ -23,13 +23,13 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.errors import UpgradeRefused
+from concoord_ray.interpreter.cpython.variable_uses import assigns_to_global, changed_by
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import user_defined_hash
 from concoord_ray.runtime.context import Effects
 from concoord_ray.runtime.coroutines.source import OLDER
 from concoord_ray.runtime.hash_numbers import numbering
-from concoord_ray.runtime.pickling.class_versions.bytecode import assigns_to_global, changed_by
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,
     OtherPython,

@@ -7,7 +7,7 @@ and primitives inside it to which sessions and timers refer. The data are a seri
 1. (instances by object id, targets, ``Record.caches`` and ``Record.tasks`` by object id);
 2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
 3. the list of ``python_types.corrections``;
-4. the layouts of the sets in all of these (``python_types.set_layouts``).
+4. the layouts of the sets in all of these (``cpython.set_layouts``).
 
 The last two are usually empty. A single None then replaces them, since each pickle costs microseconds.
 
@@ -38,6 +38,7 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.errors import StorageError
+from concoord_ray.interpreter.cpython.set_layouts import load_layouts
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
@@ -64,7 +65,6 @@ from concoord_ray.runtime.pickling.groups.group_picklers import (
 from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import check_keys, correct
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import fill
-from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
 from concoord_ray.runtime.pickling.state.probe_pickling import is_too_deep, snapshot_failure
 from concoord_ray.runtime.pickling.user_code.code_parts import NO_PART, Exports, is_code, is_of_cache
 from concoord_ray.runtime.pickling.user_code.user_code import Code, Library, StoredCode

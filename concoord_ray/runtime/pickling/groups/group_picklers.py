@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from typing_extensions import override
 
+from concoord_ray.interpreter.cpython.set_layouts import SetRecorder
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.printed_text import TextKind
@@ -37,7 +38,6 @@ from concoord_ray.runtime.pickling.cloudpickle_private import copies_function, w
 from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import Corrections, correct, count_keys
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, reduce_container, split_state
-from concoord_ray.runtime.pickling.python_types.set_layouts import SetRecorder
 from concoord_ray.runtime.pickling.state.omitted_attributes import is_rebuilt_by_constructor, with_omitted_attributes
 from concoord_ray.runtime.pickling.state.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.runtime.pickling.user_code.code_parts import (

@@ -8,23 +8,28 @@
 
 So the pickle of a state is followed by **corrections**: calls that the reader makes when every value is complete.
 
-Python has no API to move an iterator to every position that it can reach. This module then writes the iterator's C
-fields, as ``listobject.c``, ``enumobject.c`` and ``_collectionsmodule.c`` declare them, without changing any reference
-count. ``_self_test`` first tries each kind of write on throwaway values.
+Python has no API to move an iterator to every position that it can reach. ``cpython.object_fields`` then writes the
+iterator's C fields.
 """
 
 from __future__ import annotations
 
 import array
-import ctypes
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
-from functools import cache
 from itertools import chain, compress
-from types import GetSetDescriptorType, MemberDescriptorType, ModuleType, SimpleNamespace
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
+from concoord_ray.interpreter.cpython.object_fields import (
+    check_writes,
+    exchange_iterators,
+    force_index,
+    move_in_deque,
+    position_in_deque,
+    replace_dict,
+)
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import find_definition
@@ -44,10 +49,6 @@ _INDEXED: dict[type, Any] = {
 _OF_DEQUES: dict[type, Any] = {type(iter(deque())): deque.__iter__, type(reversed(deque())): deque.__reversed__}
 #: The reference count of an unshared ``__dict__``: one for its object, one for the argument of ``sys.getrefcount``.
 _UNSHARED = 2
-
-_set_dict = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, ctypes.py_object, ctypes.c_void_p)(
-    ("PyObject_GenericSetDict", ctypes.pythonapi)
-)
 
 
 class Corrections:
@@ -104,7 +105,7 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:  # It is exhausted.
             return make, arguments
-        _self_test()
+        check_writes()
         self._of_iterators.append((_set_index, iterator, *index))
         return _INDEXED[type(iterator)], arguments, *index
 
@@ -113,17 +114,13 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:
             return make, arguments
-        _self_test()
+        check_writes()
         self._of_iterators.append((_aim_reversed, iterator, *arguments, *index))
         return _empty_reversed, arguments
 
     def _reduce_of_deque(self, iterator: Any) -> Any:
-        _self_test()
         kind, (items, _) = iterator.__reduce__()
-        fresh = kind(items)
-        fields = _DequeIterator.of(iterator)
-        n_missed = _DequeIterator.of(fresh).n_changes - fields.n_changes
-        self._of_iterators.append((_aim_at_deque, iterator, items, fields.n_left, n_missed))
+        self._of_iterators.append((_aim_at_deque, iterator, items, *position_in_deque(iterator, items)))
         return _OF_DEQUES[kind], (items,)
 
 
@@ -159,9 +156,7 @@ def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
     try:
         dict_of.__self__.__set__(obj, shared)  # An assignment, without the class's ``__setattr__``.
     except AttributeError:  # ``SimpleNamespace`` refuses it.
-        # ``_set_dict`` is only a fallback: from Python 3.13 on, ordinary objects would keep their inline attributes.
-        _self_test()
-        _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)  # The C API's ``PyObject_GenericSetDict``.
+        replace_dict(obj, shared)
 
 
 @stored("move_attributes")
@@ -176,45 +171,11 @@ def _move_attributes(obj: Any, shared: dict[str, Any]) -> None:
 # Iterators.
 
 
-class _DequeIterator(ctypes.Structure):
-    """A ``dequeiterobject`` after its header. The iterator raises if its ``n_changes`` differs from the deque's."""
-
-    _fields_ = (
-        ("block", ctypes.c_void_p),
-        ("index", ctypes.c_ssize_t),
-        ("deque", ctypes.c_void_p),
-        ("n_changes", ctypes.c_ssize_t),
-        ("n_left", ctypes.c_ssize_t),
-    )
-
-    @classmethod
-    def of(cls, iterator: Any) -> _DequeIterator:
-        """Return a view of an iterator's fields, valid only while the iterator exists."""
-        return cls.from_buffer(_fields_of(iterator))
-
-
-def _fields_of(iterator: Any) -> Any:
-    size = type(iterator).__basicsize__ - object.__basicsize__
-    return (ctypes.c_char * size).from_address(id(iterator) + object.__basicsize__)
-
-
-def _swap_fields(first: Any, second: Any) -> None:
-    """Swap all C fields of two iterators of the same type."""
-    ours = _fields_of(first)
-    theirs = _fields_of(second)
-    ours.raw, theirs.raw = theirs.raw, ours.raw  # No function is called, so the GC never sees a partial swap.
-
-
-def _index_of(iterator: Any) -> ctypes.c_ssize_t:
-    return ctypes.c_ssize_t.from_buffer(_fields_of(iterator))
-
-
 @stored("set_index")
 def _set_index(iterator: Any, index: int) -> None:
     iterator.__setstate__(index)
     if iterator.__reduce__()[2:] != (index,):  # The sequence has shrunk, and Python has clamped the index.
-        _self_test()
-        _index_of(iterator).value = index
+        force_index(iterator, index)
 
 
 @stored("empty_reversed")
@@ -227,65 +188,14 @@ def _aim_reversed(iterator: Any, sequence: Any, index: int) -> None:
     aimed = reversed(sequence)
     if type(aimed) is not reversed:
         raise TypeError(f"a loop over reversed(...) cannot go on, since {type(sequence).__name__} now has __reversed__")
-    _self_test()
-    _swap_fields(iterator, aimed)
+    exchange_iterators(iterator, aimed)
     _set_index(iterator, index)
 
 
 @stored("aim_at_deque")
 def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) -> None:
     """Restore an iterator's position. If its deque had been mutated, the next step raises, as in the original."""
-    _self_test()
-    _swap_fields(iterator, type(iterator)(items, deque.__len__(items) - n_left))
-    if n_missed:
-        fields = _DequeIterator.of(iterator)
-        fields.n_changes -= n_missed
-        fields.n_left = n_left
-
-
-@cache
-def _self_test() -> None:
-    """Raise TypeError unless this module's raw memory writes have the intended effect in this Python."""
-    if not (_can_move_indexes() and _can_move_in_deques() and _can_replace_dicts()):
-        raise TypeError("a snapshot cannot hold this iterator or shared __dict__ in this Python. Iterate over a tuple")
-
-
-def _can_move_indexes() -> bool:
-    items = [0, 1, 2, 3]
-    forward: list[Any] = [iter(items), iter(bytearray(items)), iter(array.array("b", items))]
-    for iterator in *forward, reversed(items), reversed(tuple(items)):
-        next(iterator)
-        if (_index_of(iterator).value,) != iterator.__reduce__()[2:]:  # Never write to an unidentified field.
-            return False
-        _index_of(iterator).value = 0
-        if next(iterator) != 0:
-            return False
-    return True
-
-
-def _can_move_in_deques() -> bool:
-    """Return whether this Python's deque iterator has the expected C layout, by patching a throwaway iterator."""
-    items = deque("ab")
-    iterator: Any = iter(deque())
-    if len(_fields_of(iterator)) != ctypes.sizeof(_DequeIterator):
-        return False
-    _swap_fields(iterator, iter(items))  # Test 1: swapping the fields makes it an iterator over ``items``.
-    items.append("c")  # Normally the iterator would now raise "deque mutated during iteration".
-    fields = _DequeIterator.of(iterator)
-    if (fields.deque, fields.n_left) != (id(items), 2):
-        return False
-    fields.n_changes += 1  # Test 2: patching its mutation count and its remaining count hides the append.
-    fields.n_left += 1
-    return list(iterator) == list(items)
-
-
-def _can_replace_dicts() -> bool:
-    probe = SimpleNamespace(n=0)
-    shared = {"n": 0}
-    _set_dict(ctypes.py_object(probe), ctypes.py_object(shared), None)
-    for _ in range(100):  # Enough iterations for the interpreter to specialize the line.
-        probe.n += 1
-    return bool(probe.n == shared["n"] == 100)
+    move_in_deque(iterator, items, n_left, n_missed)
 
 
 # Keys. A key that is hashed while half-loaded cannot be corrected, so the state must be written in another order.

@@ -22,8 +22,9 @@ from itertools import chain, islice
 from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
+from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.runtime import coroutines
-from concoord_ray.runtime.class_members import functions_in, nested_code
+from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.coroutines.source import is_imported
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of

@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.interpreter.cpython.set_layouts import load_layouts
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.deployments import Fingerprints
@@ -37,7 +38,6 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     version_of,
 )
 from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_as_imported
-from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.state.state import StatePickler
 from concoord_ray.runtime.pickling.user_code.code_parts import (

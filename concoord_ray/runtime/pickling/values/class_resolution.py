@@ -30,6 +30,7 @@ from functools import partial
 from types import CodeType, FunctionType
 from typing import Any
 
+from concoord_ray.interpreter.cpython.set_layouts import order_constants
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
 from concoord_ray.runtime.hash_numbers import make_numbered_class
@@ -46,7 +47,6 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
     pickled_name,
 )
 from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
-from concoord_ray.runtime.pickling.python_types.set_layouts import order_constants
 from concoord_ray.runtime.pickling.references import Placeholder
 from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.unpickling import (

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.runtime.pickling.python_types import set_layouts
-from concoord_ray.runtime.pickling.python_types.set_layouts import SetRecorder, load_layouts, order_constants
+from concoord_ray.interpreter.cpython import set_layouts
+from concoord_ray.interpreter.cpython.set_layouts import SetRecorder, load_layouts, order_constants
 from tests.executor.state_machine.restored import AlwaysRestoredLog
 
 

@@ -10,7 +10,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from concoord_ray.interpreter import value_uses
+from concoord_ray.interpreter.cpython import value_uses
 
 #: Each statement, and the origin, path and method of its change.
 CHANGES = """

@@ -2,7 +2,7 @@
 
 A value is followed from the instruction that pushes it, along one path through the code. A *depth* is the number of
 values above it on the stack, so the value is consumed when the depth falls to zero or below. Positions in the code are
-indexes into ``_Bytecode.steps``. ``tests/interpreter/test_value_uses.py`` has the statements to try on a new Python.
+indexes into ``_Bytecode.steps``. ``test_value_uses.py`` has the statements to try on a new Python.
 """
 
 from __future__ import annotations
