@@ -183,7 +183,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return 2.5 * self.heartbeat_interval_s
 
     @property
-    def max_kept_bytes(self) -> int:
+    def max_reply_cache_bytes(self) -> int:
         """The limit on the reply cache: the total size of the unacknowledged results of all processes together."""
         return max(1 << 30, 4 * self.max_unacknowledged_bytes)
 

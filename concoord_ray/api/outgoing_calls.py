@@ -3,7 +3,8 @@
 Replicas cannot call Ray themselves. A *dispatcher* actor, one per Ray job, submits the calls with that job's
 environment and *files* (its ``working_dir`` and ``py_modules``). An object is assigned to the job that created it,
 until another job *claims* its future calls. After a rollback, an object's calls are *held* until ``resume``. The
-dispatcher also owns the calls' ObjectRefs (*refs*). ``Enlist`` registers an object for dispatch, and returns its job.
+dispatcher also owns the calls' ObjectRefs (*refs*). ``RegisterObject`` registers an object for dispatch, and returns
+its job.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.worker import current_job, worker_id
 from concoord_ray.protocol.callers import JobEnvironment, cluster_of, job_id_of
-from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, Enlist
+from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, RegisterObject
 from concoord_ray.protocol.outgoing import Grounds, OutgoingSummary
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ def register_for_dispatch(connection: EnsembleConnection, object_id: int, *, may
     This must not be deferred to the object's first call: by then this job may have ended, and Ray deleted its files.
     """
     with suppress(NoSuchObject):
-        job = connection.client.call(Enlist(object_id))
+        job = connection.client.call(RegisterObject(object_id))
         environment = local_environment()
         if may_exist and environment is not None and environment.has_files:
             job = claim_calls(connection, object_id, Grounds.GET_IF_EXISTS) or job
@@ -81,7 +82,7 @@ def _prepare_claim(connection: EnsembleConnection, object_id: int, reason: Groun
     # A *guest* is a cluster other than that of the members and dispatchers, which cannot use the guest's files.
     run = in_cluster(gcs.find_current, connection.plan)
     command = ClaimCalls(object_id, reason, current_job(), environment, is_guest=run is not None and run.is_guest)
-    job = connection.client.call(msgspec.structs.replace(command, is_trial=True))
+    job = connection.client.call(msgspec.structs.replace(command, is_dry_run=True))
     if not job:
         return None
     _start(connection, [job])
@@ -106,7 +107,7 @@ def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bo
         object_id = shard.concoord_info().object_id
         try:
             if may_call_ray:  # The old class may not have needed a dispatcher, and ``migrate`` may call Ray.
-                connection.client.call(Enlist(object_id))
+                connection.client.call(RegisterObject(object_id))
             claim = _prepare_claim(connection, object_id, Grounds.FORCED_UPGRADE if force else Grounds.UPGRADE) or claim
         except ConcoordError:
             if len(shards) == 1:  # Otherwise the upgrade reports the error, and continues with the reachable shards.
@@ -115,7 +116,7 @@ def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bo
     for shard in shards if may_call_ray else ():
         connection = shard.concoord_connection()
         with suppress(NoSuchObject):
-            job = connection.client.call(Enlist(shard.concoord_info().object_id))
+            job = connection.client.call(RegisterObject(shard.concoord_info().object_id))
             _start(connection, [job])
             if environment is not None:
                 _warn_of_other_environment(shard, job, environment)

@@ -13,7 +13,7 @@ from concoord_ray.client.pagination import list_all, read_lock_table
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.on_ray.caller.ensemble_connection import ask
 from concoord_ray.on_ray.caller.ray_connection import connect
-from concoord_ray.protocol.commands import Command, ListObjects, ListUses
+from concoord_ray.protocol.commands import Command, ListLockTable, ListObjects
 from concoord_ray.protocol.reports import decode_lock_table
 
 #: A short timeout for each query, because an ensemble is often stopped precisely because it is unresponsive.
@@ -58,7 +58,7 @@ def _describe_loss(name: str) -> str:
 
     try:
         names = [object_name for _, object_name in list_all(read, ListObjects())]
-        lock_table = read_lock_table(read, ListUses(limit=1), decode_lock_table)  # Only its totals are needed.
+        lock_table = read_lock_table(read, ListLockTable(limit=1), decode_lock_table)  # Only its totals are needed.
     except ConcoordError as error:  # An ensemble is often stopped because it is unresponsive, so still ask the user.
         return f"all of its objects, which cannot be listed now ({type(error).__name__})"
     if not (names or lock_table.n_used):  # ``n_used`` counts the objects that are held or waited for.

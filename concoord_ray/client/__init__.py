@@ -35,7 +35,7 @@ Methods that run in the caller:
 
 Terms: an *entry* is a command with its sequence number (seq) in a session. A call is *parked* while it waits in the
 ensemble, for example for a lock; the lock, permit or item that it then gets is a *grant*. A *release* is a call that
-releases a grant (``MethodFlag.GIVES_BACK``). It is executed whatever happens to its caller. The *loop* is the client's
+releases a grant (``MethodFlag.RELEASES``). It is executed whatever happens to its caller. The *loop* is the client's
 event loop. A call's *outcome* is its reply, or the error with which it was abandoned.
 
 **A call**, such as ``account.deposit(5)``, takes these steps:

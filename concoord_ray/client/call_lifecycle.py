@@ -4,8 +4,8 @@ A *grant* is a lock, permit or item that a call acquires, and a *release* is a c
 *parked* while it waits in the ensemble (``PARKS`` if it may), and *pipelined* if its caller continues without the
 reply. Its ``entry`` is its command with a sequence number (seq). Its ``outcome`` is None while its caller still waits.
 A nonzero ``call.session`` binds it to that session. Acknowledging a reply lets the replicas evict it from the session's
-reply cache. Unnamed objects are reference-counted, by ``Keep`` commands. A ``__ray_terminate__`` call deletes its
-object. Invariants:
+reply cache. Unnamed objects are reference-counted, by ``UpdateReferences`` commands. A ``__ray_terminate__`` call
+deletes its object. Invariants:
 
 - Calls take effect in the order in which they start. ``calls_awaiting_refs`` holds back the calls whose ``ObjectRef``
   arguments are not ready, and ``call_order`` then decides when each call may be sent. A write names the pipelined write
@@ -94,11 +94,11 @@ from concoord_ray.protocol.commands import (
     EndWait,
     Entry,
     HandleRef,
-    Keep,
-    Keeping,
     Outcome,
     ReadResult,
+    ReferenceChange,
     SetLease,
+    UpdateReferences,
     decode_refusal,
     encode_message,
 )
@@ -359,9 +359,10 @@ class CallTracker(SessionConnection):
         Return False if the call was requeued instead, because there is no usable session yet.
         """
         command = call.command
-        # A ``Keep`` must work even if the session has expired, since handles outlive sessions. So it is sent outside
-        # any session, and only names the latest as the owner of the references (``OWN``: there was none yet).
-        if type(command) is Keep and self.sessions.last_id != OWN:
+        # An ``UpdateReferences`` must work even if the session has expired, since handles outlive sessions. So it is
+        # sent outside any session, and only names the latest as the owner of the references (``OWN``: there was none
+        # yet).
+        if type(command) is UpdateReferences and self.sessions.last_id != OWN:
             command = msgspec.structs.replace(command, session=self.sessions.last_id)
             call.entry = Entry(0, _new_nonce(), (), encode_message(command))  # Session 0; a random seq identifies it.
         entry = call.entry or self.assign_seq(call)  # The fast path may have assigned the seq already.
@@ -496,8 +497,8 @@ class CallTracker(SessionConnection):
     def _on_executed(self, call: PendingCall, reply: Reply) -> None:
         """End an executed call with its result or exception, and unblock the calls that were ordered after it."""
         if not self._order.is_clear:  # Some calls are queued or pipelined, and may be waiting for this reply.
-            # A read, a fast-path request and a sessionless ``Keep`` name no predecessor, so their replies do not prove
-            # that earlier writes have been applied.
+            # A read, a fast-path request and a sessionless ``UpdateReferences`` name no predecessor, so their replies
+            # do not prove that earlier writes have been applied.
             if call.readonly or call.sent_by_fast_path or not reply.session:
                 self._order.remove(call)
             else:
@@ -725,7 +726,7 @@ class CallTracker(SessionConnection):
         last_id = self.sessions.last_id  # ``OWN`` if this is the first session.
         self.sessions.opened(session_id)
         if last_id != OWN:  # Transfer this process's references to unnamed objects to the new session.
-            self._send_internal(Keep(OWN, Keeping.GOES_ON, last_session=last_id), session_id)
+            self._send_internal(UpdateReferences(OWN, ReferenceChange.TRANSFER, last_session=last_id), session_id)
         elif self._loss.is_possible:  # The ensemble has restarted: ask whether this process held a grant before.
             self._send(self._loss.query_previous_session(session_id))
         self.gateway.watch(session_id)  # The gateway will end the session if this process dies.
@@ -802,7 +803,7 @@ class CallTracker(SessionConnection):
         while self.unused:
             handle_refs = tuple(self.unused[:_MAX_REFS_PER_COMMAND])
             del self.unused[:_MAX_REFS_PER_COMMAND]
-            self._start(PendingCall(Keep(OWN, Keeping.LETS_GO, handle_refs), flags=RELEASES))
+            self._start(PendingCall(UpdateReferences(OWN, ReferenceChange.REMOVE, handle_refs), flags=RELEASES))
 
     def _resolve_lost_calls(self) -> None:
         """Make pending ``lost()`` calls return True: the lease may have expired while the ensemble is unreachable."""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sharded_families import ShardsReached
-from concoord_ray.protocol.commands import ListObjects, ListUses, decode_plain
+from concoord_ray.protocol.commands import ListLockTable, ListObjects, decode_plain
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.runtime.typed import Keys
 
@@ -92,7 +92,9 @@ class KeyIterator(Keys):
         return key_of(name)
 
 
-def read_lock_table(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
+def read_lock_table(
+    read: Callable[[ListLockTable], Any], command: ListLockTable, decode: Callable[[bytes], _Report]
+) -> _Report:
     """Read all pages of holders and waiters, and merge them into a report of the ``limit`` most contended objects."""
     page, after = read(command)
     report: _Report = decode(page)

@@ -47,8 +47,8 @@ if TYPE_CHECKING:
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS = int(MethodFlag.PARKS)
 AWAITS_LOSS = int(MethodFlag.AWAITS_LOSS)
-RELEASES = int(MethodFlag.GIVES_BACK)
-ACQUIRES = int(MethodFlag.TAKES)
+RELEASES = int(MethodFlag.RELEASES)
+ACQUIRES = int(MethodFlag.ACQUIRES)
 MAY_SAVE = int(MethodFlag.MAY_SAVE)
 #: A client-only flag: the call is a condition's wait, whose caller expects to hold the lock again even if cancelled.
 REGAINS_LOCK = 1 << 28

@@ -17,7 +17,7 @@ import msgspec
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator, JobEnvironment
 from concoord_ray.protocol.deployments import Deployment, Fingerprints
 from concoord_ray.protocol.family_keys import FamilyKey
-from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
+from concoord_ray.protocol.outgoing import Completions, Grounds, TaskHistory
 from concoord_ray.protocol.sandboxing import DEFAULT_SANDBOXING, Sandboxing
 from concoord_ray.protocol.tags import stored
 
@@ -30,7 +30,7 @@ NO_SESSION = 0
 class Entry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """One command of one session. ``acks`` are ranges [first, last] of seqs whose replies the client has received.
 
-    ``NO_SESSION`` stands for the ensemble itself; ``OpenSession``, ``ExpireSession`` and ``Keep`` use it.
+    ``NO_SESSION`` stands for the ensemble itself; ``OpenSession``, ``ExpireSession`` and ``UpdateReferences`` use it.
     """
 
     session: int
@@ -73,9 +73,9 @@ class MethodFlag(IntFlag):
     #: Runs in the caller's process, and calls other methods from there. ``About.in_caller`` says which.
     IN_CALLER = 16
     #: Releases a grant. The call is executed even if the caller is cancelled or times out.
-    GIVES_BACK = 64
+    RELEASES = 64
     #: Acquires a grant. The call is cancelled when no caller can receive its result any more.
-    TAKES = 128
+    ACQUIRES = 128
     #: A property: a call returns its value.
     PROPERTY = 256
     #: Has its whole effect when it returns, and none while it waits or if it raises. A cancellation undoes the effect.
@@ -150,7 +150,7 @@ def with_queueing(methods: dict[str, int], max_concurrency: int) -> dict[str, in
     if not max_concurrency:
         return methods
     waits = MethodFlag.PARKS | MethodFlag.SUSPENDS if any_has(methods, MethodFlag.SUSPENDS) else MethodFlag.PLAIN
-    left_alone = MethodFlag.READONLY | MethodFlag.GIVES_BACK | MethodFlag.PARKS | MethodFlag.IN_CALLER
+    left_alone = MethodFlag.READONLY | MethodFlag.RELEASES | MethodFlag.PARKS | MethodFlag.IN_CALLER
     return {
         name: int(flags | MethodFlag.LIMITED | (0 if flags & left_alone else waits)) for name, flags in methods.items()
     }
@@ -307,7 +307,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     #: ``Create.class_id``.
     class_id: bytes = b""
     #: Its source location, "file:line", or empty if unknown. For a library's class, a hash of its package follows.
-    place: str = ""
+    location: str = ""
     #: By method name; empty for a built-in class, and only the summary line for a method inherited from one. A name
     #: that is not in the object's methods is a class method that only callers may run, and its text says why.
     help: dict[str, Help] = {}
@@ -412,7 +412,7 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     #: Whether to upgrade even if that would break the object; see ``upgrades.upgrade_checks``.
     skips_checks: bool = False
     #: Whether this is a dry run.
-    is_trial: bool = False
+    is_dry_run: bool = False
     #: The version of ``migrate``, which is equal in all processes.
     migration_id: bytes = b""
     #: A claim that is applied atomically with the upgrade, so that no new task runs with the old modules.
@@ -438,7 +438,7 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     #: Whether to delete the object even while one of its grants is held.
     force: bool = True
     #: Whether this is a dry run, which only checks that the deletion would not be refused.
-    is_trial: bool = False
+    is_dry_run: bool = False
     #: Whether only to delete the objects of a family's keys, and to set ``ObjectInfo.is_closed``.
     keeps_name: bool = False
     site: CallSite | None = None
@@ -615,7 +615,7 @@ class Construct(_Command, frozen=True, array_like=True, tag=13):
     args: bytes
 
 
-class ListUses(_Command, frozen=True, array_like=True, tag=14):
+class ListLockTable(_Command, frozen=True, array_like=True, tag=14):
     """Read: return a page of the lock table (holders and waiters), as (encoded ``reports.Uses``, next ``after``).
 
     With a ``session``, the report is that session's ``SessionUses``. ``limit`` bounds the number of objects listed, and
@@ -673,44 +673,44 @@ class HandleRef(NamedTuple):
     number: int = 0
 
 
-class Keeping(IntEnum):
+class ReferenceChange(IntEnum):
     """The reference counting operations by which a process changes its references to unnamed objects."""
 
     #: Add the references: the process has handles.
-    KEEPS = 0
+    ADD = 0
     #: Add the references, and record that handles are in transit to other processes.
-    GIVES = 1
+    ADD_IN_TRANSIT = 1
     #: Remove the references: the process has dropped its handles.
-    LETS_GO = 2
-    #: Pin the objects until they are deleted explicitly; or, with ``Keep.job``, until that job has ended.
-    FOR_GOOD = 3
+    REMOVE = 2
+    #: Pin the objects until they are deleted explicitly; or, with ``UpdateReferences.job``, until that job has ended.
+    PIN = 3
     #: Transfer the references of the process's previous session to its new session.
-    GOES_ON = 4
+    TRANSFER = 4
 
 
 #: Placeholder for the sender's own session, filled in when the command is sent.
 OWN = 0
 
 
-class Keep(_Command, frozen=True, array_like=True, tag=17):
+class UpdateReferences(_Command, frozen=True, array_like=True, tag=17):
     """Distributed reference counting: update the unnamed objects to which the process of ``session`` has handles.
 
     An unnamed object is deleted when nothing refers to it any more.
 
-    ``what`` applies to the references in ``holds``, or to all of the process's references if ``holds`` is empty. The
+    ``change`` applies to ``references``, or to all of the process's references if that is empty. The
     command is idempotent. ``tables.handle_references`` has the rules.
     """
 
     session: int
-    what: Keeping
-    holds: tuple[HandleRef, ...] = ()
+    change: ReferenceChange
+    references: tuple[HandleRef, ...] = ()
     last_session: int = 0
     #: The process's Ray job, as in ``Creator``. If empty, an object that would be pinned for the job is pinned forever.
     job: str = ""
 
 
 class Ended(_Command, frozen=True, array_like=True, tag=52):
-    """Drop the references of these ended Ray jobs and processes, named as in ``Keep.job`` and ``Create.ends_with``."""
+    """Drop the references of ended Ray jobs and processes, named as in ``Creator`` and ``Create.ends_with``."""
 
     names: tuple[str, ...]
     #: If this is given, the jobs and processes of all other clusters have ended too.
@@ -738,7 +738,7 @@ class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
     object_id: int
 
 
-class Reinstate(_Command, frozen=True, array_like=True, tag=40):
+class RestoreObject(_Command, frozen=True, array_like=True, tag=40):
     """Restore a copy of a group from an earlier state, quarantined until a ``Resume`` loads it. No user code runs.
 
     The object that had ``object_id`` in that state is now called ``name``, and the result is its ``ObjectInfo``. The
@@ -754,8 +754,8 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     time_ns: int | None = None
     site: CallSite | None = None
     #: The objects that may call Ray, by their ids in that state.
-    enlisted: tuple[int, ...] = ()
-    #: The object's Ray job and task history, if it is registered as calling Ray (``Enlist``).
+    registered: tuple[int, ...] = ()
+    #: The object's Ray job and task history, if it is registered as calling Ray (``RegisterObject``).
     served_as: tuple[str, TaskHistory] | None = None
     #: Whether the copy takes the place and the id of the object called ``name``, or of that key. It then loads at once.
     replaces: bool = False
@@ -768,7 +768,7 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
 # Outgoing calls. Ray jobs are named as in ``Creator``, and ``protocol.outgoing`` defines the replies.
 
 
-class Enlist(_Command, frozen=True, array_like=True, tag=80):
+class RegisterObject(_Command, frozen=True, array_like=True, tag=80):
     """Register an object as one that may call Ray, so that it needs a dispatcher. The result is the object's job."""
 
     object_id: int
@@ -787,7 +787,7 @@ class ClaimCalls(_Command, frozen=True, array_like=True, tag=86):
     #: Whether the caller is in a different cluster from the members, and therefore from the dispatchers.
     is_guest: bool = False
     #: Whether this is a dry run.
-    is_trial: bool = False
+    is_dry_run: bool = False
 
 
 class Attach(_Command, frozen=True, array_like=True, tag=81):
@@ -800,18 +800,18 @@ class Attach(_Command, frozen=True, array_like=True, tag=81):
 
 
 class Exchange(_Command, frozen=True, array_like=True, tag=82):
-    """Deliver completions (``news``, by object id), and fetch the encoded ``Orders``; None if the term is over."""
+    """Deliver completions, by object id, and fetch the encoded ``DispatchRequests``; None if the term is over."""
 
     job: str
     term: int
-    news: dict[int, CallNews]
+    completions: dict[int, Completions]
     #: The digests of the tasks whose code the dispatcher already has.
     known_code: tuple[bytes, ...] = ()
     #: Whether the term ends gracefully with this exchange, so that even tasks without retries run again.
     is_last: bool = False
 
 
-class AwaitOrders(_Command, frozen=True, array_like=True, tag=83):
+class AwaitRequests(_Command, frozen=True, array_like=True, tag=83):
     """A dispatcher's long poll: wait until an ``Exchange`` is worthwhile."""
 
     job: str
@@ -906,22 +906,22 @@ Command = Union[
     EndTask,
     Resize,
     Construct,
-    ListUses,
+    ListLockTable,
     ListWaits,
     DescribeObject,
     EndSession,
     CancelCall,
     ListFigures,
-    Keep,
+    UpdateReferences,
     Ended,
     Resume,
     DiscardCalls,
-    Reinstate,
-    Enlist,
+    RestoreObject,
+    RegisterObject,
     ClaimCalls,
     Attach,
     Exchange,
-    AwaitOrders,
+    AwaitRequests,
     FindRefs,
     DescribeOutgoing,
     Deliver,
@@ -1024,7 +1024,7 @@ class CancelResult(IntEnum):
     #: The call had not run and never will, or it was removed from its queue.
     WITHDRAWN = 0
     #: The call had run, and its grant was released.
-    GIVEN_BACK = 1
+    RELEASED = 1
     #: The ``Cancel`` undid nothing: the call had run and its effects remain, was already cancelled, or still waits.
     APPLIED = 2
 

@@ -1,7 +1,7 @@
 """The records by which an ensemble and its dispatchers exchange outgoing calls (see ``executor.outgoing``).
 
 A dispatcher is the Ray actor that submits the Ray calls of one job's replicated objects. It fetches requests
-(``Order``) and reports completions (``CallNews``).
+(``DispatchRequest``) and reports completions (``Completions``).
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class ResultKind(IntEnum):
     RAISED = 1
     #: The call has failed in another way, as by the death of its actor. The payload is the pickled error.
     FAILED = 2
-    #: The value is in the object store. The payload is an encoded ``ObjectPlace``, and the text is the value's key.
+    #: The value is in the object store. The payload is an encoded ``ObjectLocation``, and the text is the value's key.
     STORED = 3
     #: The payload is the value as MessagePack. Only the reply of another replicated object has this kind.
     PLAIN = 4
@@ -89,7 +89,7 @@ class RefResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     text: str = ""
 
 
-class ObjectPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ObjectLocation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The location of a value in Ray's object store: all that a process needs to make an ``ObjectRef`` of it."""
 
     cluster: str
@@ -143,7 +143,7 @@ class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     #: The name of the task, or of the actor's method.
     name: str
-    #: For a task: the key of its code in ``Orders.code``. For an actor: the fields of its ``ActorHandle``.
+    #: For a task: the key of its code in ``DispatchRequests.code``. For an actor: the fields of its ``ActorHandle``.
     target: bytes | tuple[bytes, str, str, bytes]
     #: The pickled (args, kwargs, options), and the refs in them.
     arguments: bytes
@@ -161,7 +161,7 @@ class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     copies: dict[int, CopiedObject] = {}
 
 
-class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class DispatchRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request to a dispatcher: submit a call, fetch its values, or cancel it."""
 
     object_id: int
@@ -175,16 +175,16 @@ class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The keywords of ``ray.cancel``, if that was called.
     cancel: dict[str, bool] | None
 
-    def as_creation(self) -> Order:
+    def as_creation(self) -> DispatchRequest:
         """Return a copy of this request whose submission creates an actor."""
         assert self.submission is not None
         return msgspec.structs.replace(self, submission=msgspec.structs.replace(self.submission, creates_actor=True))
 
 
-class Orders(msgspec.Struct, array_like=True):
+class DispatchRequests(msgspec.Struct, array_like=True):
     """The reply to an ``Exchange``: the dispatcher's next requests."""
 
-    orders: list[Order] = []
+    requests: list[DispatchRequest] = []
     #: The pickled tasks, by their digests.
     code: dict[bytes, bytes] = {}
     #: The objects that were deleted. Their calls are to be cancelled.
@@ -193,7 +193,7 @@ class Orders(msgspec.Struct, array_like=True):
     has_more: bool = False
 
 
-class CallNews(msgspec.Struct, array_like=True):
+class Completions(msgspec.Struct, array_like=True):
     """A dispatcher's acknowledgements and completions for one object. Applying them is idempotent."""
 
     #: The id of the call and the revision, for each request that the dispatcher has received.

@@ -41,7 +41,7 @@ class Addition(NamedTuple):
     feature: str
 
 
-#: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
+#: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_dry_run"``), a method of a
 #: built-in class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if its
 #: value is not the default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
@@ -49,9 +49,9 @@ ADDITIONS: dict[str, Addition] = {
     "ListVersions": Addition("1.0.0rc5", "Comparing the versions of a class"),
     "Upgrade.deployment": Addition("1.0.0rc5", "Comparing the versions of a class"),
     "Upgrade.release": Addition("1.0.0rc5", "upgrade(release=)"),
-    "Reinstate.replaces": Addition("1.0.0rc5", "restore(replace=True)"),
-    "Reinstate.saved_ns": Addition("1.0.0rc5", ""),
-    "Reinstate.used_keys": Addition("1.0.0rc5", ""),
+    "RestoreObject.replaces": Addition("1.0.0rc5", "restore(replace=True)"),
+    "RestoreObject.saved_ns": Addition("1.0.0rc5", ""),
+    "RestoreObject.used_keys": Addition("1.0.0rc5", ""),
     "ReadResult": Addition("1.0.0rc5", "A result above max_frame_bytes"),
     "Deliver.piece": Addition("1.0.0rc5", ""),  # Only the leader proposes this, and the next.
     "CancelCall": Addition("1.0.0rc5", "cancel_call"),

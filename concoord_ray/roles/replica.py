@@ -135,7 +135,7 @@ class ReplicaRole(MessageHandler):
         me = self.messenger.me
         config = self._config
         view = await self._discovery.view()
-        self.bootstrap.is_too_late = True  # From now on, ``seed`` is refused.
+        self.bootstrap.is_too_late = True  # From now on, ``load_bootstrap_snapshot`` is refused.
         saved = await asyncio.to_thread(self._snapshot_store.newest, self.bootstrap.snapshot)
         now_s = time.monotonic()
         replica = Replica(me, view, config, noop=NOOP, rng=random.Random(me.incarnation), now_s=now_s)
@@ -177,7 +177,7 @@ class ReplicaRole(MessageHandler):
         self.messenger.fail_stop.step(self._take_snapshot_if_needed)
         return await asyncio.to_thread(bytes, await requested)
 
-    async def seed(self, snapshot: bytes) -> None:
+    async def load_bootstrap_snapshot(self, snapshot: bytes) -> None:
         """Give the replica the bootstrap snapshot of its run, and wait until that is on disk and loaded.
 
         The replica can then serve as soon as the first view is decided.

@@ -131,7 +131,7 @@ def only_for_callers(info: ObjectInfo, method: str) -> NotDeterministic:
 
 def key_refusal(method: str, flags: int) -> IdempotencyError | None:
     """Return the error for an idempotency key on a method with these flags; None if the method accepts a key."""
-    if flags & MethodFlag.TAKES:
+    if flags & MethodFlag.ACQUIRES:
         reason = "it takes something for its caller, which a later caller with the same key would not hold"
     elif flags & MethodFlag.PARKS and not flags & (MethodFlag.UNDOABLE | MethodFlag.SUSPENDS):
         reason = "it may wait, and its call ends when the caller does"

@@ -1,7 +1,7 @@
 """Decorators for methods of replicated classes, such as ``readonly``, and the method flags that are derived from them.
 
 Handles and replicas use the flags to decide how to treat a call: whether it bypasses the log, may wait (``PARKS``),
-contains an await (``SUSPENDS``), needs the event loop (``ON_LOOP``), acquires (``TAKES``), releases (``GIVES_BACK``),
+contains an await (``SUSPENDS``), needs the event loop (``ON_LOOP``), acquires (``ACQUIRES``), releases (``RELEASES``),
 and so on. A method that declares the parameter ``_concoord_command`` receives its call's context, and may wait.
 """
 
@@ -44,8 +44,8 @@ _FLAGS = {
     _BLOCKING: MethodFlag.PARKS,
     _AWAITS_LOSS: MethodFlag.AWAITS_LOSS,
     _IN_CALLER: MethodFlag.IN_CALLER,
-    _RELEASES: MethodFlag.GIVES_BACK,
-    _ACQUIRES: MethodFlag.TAKES,
+    _RELEASES: MethodFlag.RELEASES,
+    _ACQUIRES: MethodFlag.ACQUIRES,
     _UNDOABLE: MethodFlag.UNDOABLE,
     _BY_RECEIPT: MethodFlag.BY_RECEIPT,
     _AUDITED: MethodFlag.AUDITED,
@@ -456,7 +456,7 @@ def method_flags(cls: type) -> dict[str, int]:
     _mark_as_lock(methods, acquire="acquire", release="release")
     _mark_as_lock(methods, acquire="__enter__", release="__exit__")
     for name, flags in methods.items():
-        if flags & MethodFlag.GIVES_BACK:  # A release never waits, even if it has a ``_concoord_command``.
+        if flags & MethodFlag.RELEASES:  # A release never waits, even if it has a ``_concoord_command``.
             methods[name] = flags & ~int(MethodFlag.PARKS)
     return methods
 
@@ -479,9 +479,9 @@ def _mark_as_lock(methods: dict[str, int], *, acquire: str, release: str) -> Non
     """If a class has both methods, add the flags of ``@acquires`` and ``@releases`` to them."""
     if acquire not in methods or release not in methods or methods[acquire] & MethodFlag.SUSPENDS:
         return
-    methods[acquire] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
+    methods[acquire] |= int(MethodFlag.ACQUIRES | MethodFlag.PARKS)
     if not methods[release] & MethodFlag.SUSPENDS:  # A method with ``@releases`` must not wait.
-        methods[release] |= int(MethodFlag.GIVES_BACK)
+        methods[release] |= int(MethodFlag.RELEASES)
 
 
 def _functions_of(member: Any) -> Iterator[FunctionType]:

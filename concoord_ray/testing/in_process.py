@@ -36,7 +36,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, s
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import config_of
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import REFUSED, Call, Keep, MethodFlag, encode_message
+from concoord_ray.protocol.commands import REFUSED, Call, MethodFlag, UpdateReferences, encode_message
 from concoord_ray.roles.messaging.member_directory import Boot
 from concoord_ray.runtime.timer import MAX_DELAY_S
 from concoord_ray.testing.clock import Clock
@@ -108,7 +108,9 @@ class _SteppingClient(Client):
         if self.pid != os.getpid():
             raise ConfigurationError(_FORKED)
         self.clock.on_call(call, self.replica)
-        if not self.is_on_loop and type(call.command) is not Keep:  # Only the loop sends a command without a session.
+        if (
+            not self.is_on_loop and type(call.command) is not UpdateReferences
+        ):  # Only the loop sends a command without a session.
             self._attempt(call)
         if call.outcome is None:
             super().begin(call)  # The loop retries the same entry, and the state machine deduplicates it.

@@ -341,14 +341,14 @@ def test_the_calls_of_an_idle_session_that_has_expired_keep_their_order_in_the_n
     caller.refuse("w1", "SessionExpired", was_idle=True)
     assert caller.out() == ["OpenSession"]
     caller.answer(caller.entries["OpenSession"].seq, SESSION + 1, session=0)
-    assert caller.out() == ["Keep"]
-    caller.reply("Keep")
+    assert caller.out() == ["UpdateReferences"]
+    caller.reply("UpdateReferences")
     assert caller.out() == ["w1", "w2", "w3"]
 
 
 def test_a_read_behind_a_release_fails_when_there_is_no_leader(caller: Caller) -> None:
     caller.receive(NotLeader(None, has_quorum=False))
-    caller.make("w1", flags=MethodFlag.GIVES_BACK)
+    caller.make("w1", flags=MethodFlag.RELEASES)
     read = caller.make("r1", waits=True)
     caller.pass_time(100)
     with pytest.raises(QuorumLost):
@@ -366,7 +366,7 @@ def test_a_call_without_its_arguments_holds_back_all_threads_calls_to_that_objec
     caller.make("w3", owner="1/5")  # An asyncio task of the same thread.
     caller.make("w4", about=SECOND)
     caller.make("w5", owner="2")
-    caller.make("w6", flags=MethodFlag.GIVES_BACK)
+    caller.make("w6", flags=MethodFlag.RELEASES)
     caller.make("w7", owner=f"1{IN_TASK}next")  # This Ray task may be the one that computes the argument.
     assert caller.out() == ["w4", "w6", "w7"]
     caller.step(caller.tracker.complete, held, held.command)

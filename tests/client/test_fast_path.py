@@ -35,7 +35,7 @@ from tests.integration.waiting import until
 from tests.support.members import NO_ELECTION, Members, members
 from tests.support.members import PATIENCE_S as TEST_PATIENCE_S
 
-ACQUIRE, RELEASE = MethodFlag.PARKS | MethodFlag.TAKES_COMMAND, MethodFlag.GIVES_BACK | MethodFlag.TAKES_COMMAND
+ACQUIRE, RELEASE = MethodFlag.PARKS | MethodFlag.TAKES_COMMAND, MethodFlag.RELEASES | MethodFlag.TAKES_COMMAND
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from concoord_ray.protocol.commands import (
     Help,
     ListFigures,
     ObjectInfo,
-    Reinstate,
+    RestoreObject,
 )
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, Addition, addition_in, is_older
 from tests.client.test_call_lifecycle import Process
@@ -29,7 +29,7 @@ OURS = Leading(RELEASE, LAST_RELEASE)
 OLDER = Leading("0.3.0", "0.2.0")
 NEW: list[Command] = [
     Flush(),
-    Delete(1, is_trial=True),
+    Delete(1, is_dry_run=True),
     Call(1, "add", "1", b"", block=BlockId("main", 1, job=1)),
     Call(1, "set", "1", b"", addition="Map.set(ttl)"),
 ]
@@ -38,7 +38,7 @@ NEW: list[Command] = [
 @pytest.fixture
 def process(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> Process:
     """A caller whose leader has the last release, if that had lacked a few things."""
-    for key in ("Flush", "Delete.is_trial", "BlockId.job", "Map.set(ttl)"):
+    for key in ("Flush", "Delete.is_dry_run", "BlockId.job", "Map.set(ttl)"):
         monkeypatch.setitem(version_compatibility.ADDITIONS, key, Addition(RELEASE, "The feature"))
     monkeypatch.setitem(version_compatibility.ADDITIONS, "Delete.keeps_name", Addition(RELEASE, ""))
     process = Process(sent)
@@ -67,7 +67,7 @@ def test_an_addition_is_sent_only_to_a_release_that_has_it(process: Process, com
 @pytest.mark.parametrize(
     ("command", "feature"),
     [
-        (Reinstate("hits", 1, b"", None, replaces=True, saved_ns=1), r"restore\(replace=True\)"),
+        (RestoreObject("hits", 1, b"", None, replaces=True, saved_ns=1), r"restore\(replace=True\)"),
         (CancelCall(1, 1), "cancel_call"),
         (ListFigures(), "The figures of objects"),
     ],
@@ -77,7 +77,7 @@ def test_1_0_0rc4_is_sent_no_repair_but_still_a_copy(sent: Sent, command: Comman
     process.receive(Leading("1.0.0rc4", "1.0.0rc3"))
     with pytest.raises(OtherVersion, match=rf"{feature} needs .* has 1\.0\.0rc4"):
         begun(process, command).result()
-    copy = Reinstate("hits", 1, b"", None)
+    copy = RestoreObject("hits", 1, b"", None)
     begun(process, copy)
     assert process.commands() == [(2, copy)]
 

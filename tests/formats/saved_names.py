@@ -40,7 +40,7 @@ _ENCODED = {
     "snapshot header": "protocol.snapshots:SnapshotHeader",
     "call": "protocol.commands:Call",
     "refusal": "protocol.commands:Refusal",
-    "location of a value": "protocol.outgoing:ObjectPlace",
+    "location of a value": "protocol.outgoing:ObjectLocation",
     "exception": "runtime.pickling.values.exceptions:_SentException",
     "manifest": "storage.archive.manifest:Manifest",
     "file header": "storage.disk.snapshot_format:FileHeader",

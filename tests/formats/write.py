@@ -51,7 +51,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION
-from concoord_ray.protocol.outgoing import CallNews, Order, Orders, RefResult, ResultKind
+from concoord_ray.protocol.outgoing import Completions, DispatchRequest, DispatchRequests, RefResult, ResultKind
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.runtime.coroutines import asyncio_private, frames
@@ -83,7 +83,7 @@ JOB = "a cluster/a job"
 def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
     """Return the command that the decorator sends to create an object, without the path of its source."""
     command = concoord.ReplicatedClass[..., Any](cls, name=name)._build_command(args, kwargs)
-    about = msgspec.structs.replace(command.about, place="")
+    about = msgspec.structs.replace(command.about, location="")
     return msgspec.structs.replace(command, owner="main", about=about, creator=Creator("", "app.py", 1))
 
 
@@ -230,7 +230,7 @@ def _use_generators_and_tasks(client: Client) -> None:
     term = result(client.ask(Attach("", "here")))
     first, second = orders_after(client, term, {})
     received = [(order.call_id, order.revision) for order in (first, second)]
-    orders_after(client, term, {courier: CallNews(received, [(first.call_id, 0, result_of(2))])})
+    orders_after(client, term, {courier: Completions(received, [(first.call_id, 0, result_of(2))])})
 
 
 def _use_old_code_and_actors(client: Client) -> None:
@@ -276,9 +276,9 @@ def _use_jobs_and_flushes(client: Client) -> None:
                 machine.state.refcounts.pin_for_job(LOST_REFERRERS, [event])
 
 
-def orders_after(dispatcher: Client, term: int, news: dict[int, CallNews]) -> list[Order]:
+def orders_after(dispatcher: Client, term: int, news: dict[int, Completions]) -> list[DispatchRequest]:
     """Bring a dispatcher's news, and return its next orders."""
-    return msgspec.msgpack.decode(result(dispatcher.ask(Exchange("", term, news))), type=Orders).orders
+    return msgspec.msgpack.decode(result(dispatcher.ask(Exchange("", term, news))), type=DispatchRequests).requests
 
 
 def result_of(value: Any) -> RefResult:

@@ -9,7 +9,7 @@ import pytest
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Lock, RLock, Semaphore
 from concoord_ray.protocol.callers import BlockId
-from concoord_ray.protocol.commands import Delete, Entry, ListUses, OpenSession, encode_message
+from concoord_ray.protocol.commands import Delete, Entry, ListLockTable, OpenSession, encode_message
 from concoord_ray.protocol.printed_text import decode_output
 from concoord_ray.protocol.reports import ObjectUse, decode_lock_table
 from concoord_ray.threadingobject import DLock, DSemaphore
@@ -22,7 +22,7 @@ EACH_SEMAPHORE = pytest.mark.parametrize("cls", [Semaphore, BoundedSemaphore])
 
 def used(story: Story) -> tuple[ObjectUse, ...]:
     """Return what ``concoord ps`` lists."""
-    page, _ = result(story.log.look(ListUses(10)))
+    page, _ = result(story.log.look(ListLockTable(10)))
     return decode_lock_table(page).used
 
 

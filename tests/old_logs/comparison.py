@@ -35,7 +35,7 @@ CORE = (
     "next_session",
     "timers",
     "grants",
-    "keepers",
+    "refcounts",
     "non_detached",
     "rounds",
     "size",

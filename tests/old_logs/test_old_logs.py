@@ -62,7 +62,7 @@ def test_the_logs_of_an_earlier_release_give_the_same_replies_and_states(
         record(old, cache)
 
     new.mkdir()
-    (new / "tests").symlink_to(old / "tests")
+    (new / "tests").symlink_to(ROOT / "tests")  # A few logs name a test's module. The old one imports private names.
     (new / "concoord_ray").symlink_to(ROOT / "concoord_ray")
     run(new, HERE / "player.py", cache / "logs", new / "results", cache / "old")
     run(new, HERE / "comparison.py", cache / "old", cache / "old_again", new / "results", new / "report")

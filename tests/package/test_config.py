@@ -41,8 +41,8 @@ def test_the_smallest_ensemble_and_the_largest_frame_are_valid() -> None:
 
 
 def test_the_shared_limit_grows_with_that_of_one_process_and_does_not_shrink() -> None:
-    assert Config(max_unacknowledged_bytes=1).max_kept_bytes == 1 << 30
-    assert Config(max_unacknowledged_bytes=1 << 30).max_kept_bytes == 4 << 30
+    assert Config(max_unacknowledged_bytes=1).max_reply_cache_bytes == 1 << 30
+    assert Config(max_unacknowledged_bytes=1 << 30).max_reply_cache_bytes == 4 << 30
 
 
 def test_a_page_of_the_log_fits_into_a_small_frame() -> None:

@@ -73,7 +73,9 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
     until(
         lambda: pair.green._run(pair.new.bootstrap.expect(release.number)) or (leadership._progress_at_s or 0) > began_s
     )
-    pair.green._run(pair.new.seed(open_snapshot(pair.chain.state(release)).moved_to(pair.green.ensemble, 1)))
+    pair.green._run(
+        pair.new.load_bootstrap_snapshot(open_snapshot(pair.chain.state(release)).moved_to(pair.green.ensemble, 1))
+    )
     pair.claim(release)
     progress_at_s = pair.new.bootstrap._progress_at_s
     pair.green._run(pair.new.bootstrap.expect(release.number))

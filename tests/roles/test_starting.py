@@ -56,7 +56,7 @@ async def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> Non
     executor = StateMachine(it.ensemble)
     executor.state.next_slot = 500
     with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
-        await replica.seed(bytes(executor.snapshot()))
+        await replica.load_bootstrap_snapshot(bytes(executor.snapshot()))
     await replica.stop()
     assert not list(it.data_directory().glob("*-*"))
 
@@ -67,7 +67,7 @@ async def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path)
     executor.state.next_slot = 500
     given = ReplicaRole(it, HERE, Undecided())
     await given.start()
-    await given.seed(bytes(executor.snapshot()))
+    await given.load_bootstrap_snapshot(bytes(executor.snapshot()))
     assert sorted(path.name for path in it.data_directory().iterdir()) == ["lock", f"seed-{500:020}"]
     await given.stop()
     begins = ReplicaRole(it, HERE, Begun())

@@ -16,8 +16,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
-from concoord_ray.protocol.commands import About, Attach, AwaitOrders, Command, Resume
-from concoord_ray.protocol.outgoing import CallSpec, Order, RefResult, ResultKind
+from concoord_ray.protocol.commands import About, Attach, AwaitRequests, Command, Resume
+from concoord_ray.protocol.outgoing import CallSpec, DispatchRequest, RefResult, ResultKind
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass, RemoteTask, kill_actor
@@ -118,7 +118,7 @@ class OutboxScripts(Scripts):
         ledger = _LedgerWithActors("", term, self._client.config)
         for _ in range(self._rng.randrange(1, 12)):
             if not ledger.is_due:
-                yield _asking(name, AwaitOrders("", term), timeout_s=0.1)
+                yield _asking(name, AwaitRequests("", term), timeout_s=0.1)
             yield from self._exchange(name, ledger)
             yield Sleep(self._rng.choice((0.0, 0.0, 0.05)))
 
@@ -128,7 +128,7 @@ class OutboxScripts(Scripts):
         if not isinstance(answer, bytes) or self._rng.random() < 0.1:  # A dispatcher that has paused drops the answer.
             return
         executions = self._record.executions
-        for order in ledger.apply_reply(answer).orders:
+        for order in ledger.apply_reply(answer).requests:
             if order.submission is None or order.submission.creates_actor:
                 self._create_or_kill(order, ledger)
                 continue
@@ -140,7 +140,7 @@ class OutboxScripts(Scripts):
                 Execution(argument, ledger.term, order.submission.n_losses, _actor_of(order.submission, ledger))
             )
 
-    def _create_or_kill(self, order: Order, ledger: _LedgerWithActors) -> None:
+    def _create_or_kill(self, order: DispatchRequest, ledger: _LedgerWithActors) -> None:
         """Carry out an order for an actor. The term stands for the cluster in its handle."""
         if order.submission is not None:
             (argument,), _, _ = pickle.loads(order.submission.arguments)
@@ -168,7 +168,7 @@ class OutboxScripts(Scripts):
                 yield self._call(name, what, "start", "last", 0.5)
             while not isinstance((yield self._call(name, what, "journal", readonly=True)), tuple):
                 if not ledger.is_due:  # A gambler's last chain may end without a call.
-                    yield _asking(name, AwaitOrders("", term), timeout_s=None if what == "sender" else 0.1)
+                    yield _asking(name, AwaitRequests("", term), timeout_s=None if what == "sender" else 0.1)
                 yield from self._exchange(name, ledger)
         while ledger.actors:
             yield from self._exchange(name, ledger)

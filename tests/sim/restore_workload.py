@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import Reinstate
+from concoord_ray.protocol.commands import RestoreObject
 from tests.executor.state_machine.log import Log, calling
 from tests.sim.register import Register
 from tests.sim.workload import Ask, Script, Scripts, creation
@@ -15,7 +15,7 @@ from tests.sim.workload import Ask, Script, Scripts, creation
 _BACKUPS = 8
 
 
-def backup_with(value: str) -> Reinstate:
+def backup_with(value: str) -> RestoreObject:
     """Return the command that replaces the register by one of another ensemble, which has this value."""
     log = Log()
     client = log.open()

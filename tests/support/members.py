@@ -86,7 +86,7 @@ class Members:
             state = after.state()
             first_slot, seed = state.next_slot, state.moved_to(self.ensemble, 1)
             for index in range(replicas):
-                self._run(self.roles[Role.REPLICA, index].seed(seed))
+                self._run(self.roles[Role.REPLICA, index].load_bootstrap_snapshot(seed))
         if not is_guest:
             self.begin(first_slot)
         self.client = Client(self.boot(Role.CLIENT, 0), None, "a test")

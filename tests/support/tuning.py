@@ -14,4 +14,4 @@ class TunedConfig(Config, frozen=True, kw_only=True):
     max_queued_bytes: int = _DEFAULTS.max_queued_bytes
     max_slots_in_flight: int = _DEFAULTS.max_slots_in_flight
     catch_up_page_bytes: int = _DEFAULTS.catch_up_page_bytes
-    max_kept_bytes: int = _DEFAULTS.max_kept_bytes
+    max_reply_cache_bytes: int = _DEFAULTS.max_reply_cache_bytes

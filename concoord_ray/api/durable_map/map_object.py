@@ -41,9 +41,9 @@ OF_RAY = b"Ray: "
 _SHOWN_FAILURES = 3
 #: The backoff after the first failure of an item or a constructor. It doubles with each further failure.
 _BACKOFF_S = 1.0
-_MOST_BACKOFF_S = 60.0
+_MAX_BACKOFF_S = 60.0
 #: An empty pool fails the run after this many consecutive actors have failed to start.
-_MOST_FAILED_STARTS = 3
+_MAX_FAILED_STARTS = 3
 #: The grace period for an actor's shutdown, after which it is killed. Ray uses the same period.
 ENDING_S = 30.0
 #: The interval at which the cluster's CPUs are counted.
@@ -52,7 +52,7 @@ _RECOUNT_S = 2.0
 _CPUS_PER_SPARE = 4
 _FEWEST_SPARES = 4
 #: An object's pending calls are limited, and a pool needs two for each chunk in flight.
-_MOST_IN_FLIGHT = 50_000
+_MAX_IN_FLIGHT = 50_000
 
 #: The name of a function, and a hash of each of its plain bound arguments, by the parameter's name.
 Signature = tuple[str, dict[str, bytes]]
@@ -108,7 +108,7 @@ def split_keys(keys: bytes) -> list[bytes]:
 
 
 def _backoff_s(n_earlier_failures: int) -> float:
-    return min(_BACKOFF_S * (1 << min(n_earlier_failures, 16)), _MOST_BACKOFF_S)
+    return min(_BACKOFF_S * (1 << min(n_earlier_failures, 16)), _MAX_BACKOFF_S)
 
 
 class _Chunk(NamedTuple):
@@ -159,7 +159,7 @@ class _MapProgress:
         self.began_s = self.latest_s = time.time()
         self.first_failures: list[str] = []
 
-    def note_end(self, n_done: int, n_failed: int, summaries: list[str]) -> None:
+    def record_end(self, n_done: int, n_failed: int, summaries: list[str]) -> None:
         self.n_done += n_done
         self.n_failed += n_failed
         self.n_ended += n_done + n_failed
@@ -209,11 +209,11 @@ class _ActorPool:
         # Ray may be starting an unplaced actor, or may never find capacity for it. So wait only during the backoff.
         awaits_process = bool(self._unplaced) and self._pause is not None
         has_actors = bool(self._loading or self.idle or self.ending)
-        return self._n_failures >= _MOST_FAILED_STARTS and not has_actors and not awaits_process
+        return self._n_failures >= _MAX_FAILED_STARTS and not has_actors and not awaits_process
 
     def grow(self, size: int, cls: Any, *, has_busy_actors: bool) -> None:
         """Create actors up to this size, unless too many have just failed to start."""
-        if self._pause is not None or (self._n_failures >= _MOST_FAILED_STARTS and not has_busy_actors):
+        if self._pause is not None or (self._n_failures >= _MAX_FAILED_STARTS and not has_busy_actors):
             return
         while len(self) < size:
             actor = cls.remote()
@@ -243,7 +243,7 @@ class _ActorPool:
         if outcome.exception() is None:
             self._load(actor)
         else:
-            self._note_early_death(actor, n_failures_before, outcome.exception())
+            self._record_early_death(actor, n_failures_before, outcome.exception())
             self._on_change()
 
     def _load(self, actor: Any) -> None:
@@ -258,22 +258,22 @@ class _ActorPool:
             return
         del self._loading[actor]
         if error is not None:  # The actor died. ``n_failures_before`` makes actors that die together count once.
-            self._note_early_death(actor, n_failures_before, error)
+            self._record_early_death(actor, n_failures_before, error)
         elif outcome.result() is not None:  # The constructor raised: this is its traceback and pickled error.
             self.end(actor, is_constructed=False)
-            self._note_failure(*outcome.result())
+            self._record_failure(*outcome.result())
         else:
             self.idle.append(actor)
             self.forget_failures()
         self._on_change()  # Reruns the scheduler.
 
-    def _note_early_death(self, actor: Any, n_failures_before: int, error: BaseException) -> None:
+    def _record_early_death(self, actor: Any, n_failures_before: int, error: BaseException) -> None:
         kill(actor)
         self._take_finished(actor)
         if self._n_failures == n_failures_before:  # Actors that die together, as in a node failure, count once.
-            self._note_failure(f"{type(error).__name__}: {error}", b"")
+            self._record_failure(f"{type(error).__name__}: {error}", b"")
 
-    def _note_failure(self, traceback: str, pickled_error: bytes) -> None:
+    def _record_failure(self, traceback: str, pickled_error: bytes) -> None:
         self._cancel_pause()
         self._pause = concoord.call_later(_backoff_s(self._n_failures), self._end_pause)
         self._n_failures += 1
@@ -293,7 +293,7 @@ class _ActorPool:
         self._pause = None
         self._on_change()
 
-    def note_death(self, actor: Any) -> None:
+    def record_death(self, actor: Any) -> None:
         """Discard an actor that died while running a chunk."""
         kill(actor)  # Ray may take a minute to detect a lost node, and may then lack the capacity to restart it.
         self._take_finished(actor)
@@ -301,7 +301,7 @@ class _ActorPool:
         while self.idle:  # Idle actors may have died too, so check each before giving it the chunk.
             self._load(self.idle.pop())
 
-    def note_finished(self, actor: Any, keys: bytes) -> None:
+    def record_finished(self, actor: Any, keys: bytes) -> None:
         """Record that an actor has finished these items."""
         self.finished_by = self.finished_by or {}
         self.finished_by.setdefault(actor, bytearray()).extend(keys)
@@ -602,7 +602,7 @@ class MapOfChunks:
             limit = self._n_cpus + max(_FEWEST_SPARES, self._n_cpus // _CPUS_PER_SPARE)
         else:  # Ray never queues a request that holds no resources, so extra requests would all run.
             limit = max(1, self._n_cpus)
-        return max(0, min(limit, _MOST_IN_FLIGHT) - len(self._running))
+        return max(0, min(limit, _MAX_IN_FLIGHT) - len(self._running))
 
     def _recount(self) -> None:
         if self._n_waiting:
@@ -650,7 +650,7 @@ class MapOfChunks:
             self._pool_failure = self._pool.last_failure
             self._drop_waiting_chunks()
             traceback, _ = self._pool_failure
-            self.progress.note_end(0, 0, [f"no actor could start: {traceback.strip().splitlines()[-1][:200]}"])
+            self.progress.record_end(0, 0, [f"no actor could start: {traceback.strip().splitlines()[-1][:200]}"])
         self._pool.shrink(min(self._n_waiting + self._n_delayed, self._room))
         self._pool.grow(min(self._n_waiting, self._room), self.task, has_busy_actors=bool(self._running))
 
@@ -687,7 +687,7 @@ class MapOfChunks:
         has_crashed = error is not None and not isinstance(error, concoord.ResultTooLarge)
         has_lost_actor = has_crashed and attempt.actor is not None
         if has_lost_actor:
-            self._pool.note_death(attempt.actor)
+            self._pool.record_death(attempt.actor)
         elif attempt.actor is not None and attempt.run == self._run:
             self._pool.idle.append(attempt.actor)
         elif attempt.actor is not None:  # It has an earlier run's code.
@@ -714,8 +714,8 @@ class MapOfChunks:
         if n_done := len(done.positions):
             self._store(done.chosen_keys, results, is_earlier=attempt.run <= self._last_earlier_run)
             if attempt.actor is not None:
-                self._pool.note_finished(attempt.actor, done.chosen_keys)
-            self.progress.note_end(n_done, 0, [])
+                self._pool.record_finished(attempt.actor, done.chosen_keys)
+            self.progress.record_end(n_done, 0, [])
 
     def _take_error(self, attempt: _Attempt, error: BaseException) -> None:
         """Handle a Ray error, which does not identify the faulty item: retry each item alone, or fail the chunk."""
@@ -747,7 +747,7 @@ class MapOfChunks:
         else:  # A str is one error from Ray, and gets a prefix. Bytes are a worker's per-item tracebacks.
             data = OF_RAY + tracebacks.encode(errors="replace") if isinstance(tracebacks, str) else tracebacks
             self._failures += make_record(chunk.chosen_keys, data)
-            self.progress.note_end(0, len(chunk.positions), summaries)
+            self.progress.record_end(0, len(chunk.positions), summaries)
 
     def _retry(self, run: int, chunk: _Chunk) -> None:
         if run == self._run and self._pool_failure is None:

@@ -184,7 +184,7 @@ class _SourceWalk:
         uses = NameUses(code)
         self._code.append(code)
         self._read.update(uses.read_attributes())
-        self._note_changes(function, uses)
+        self._record_changes(function, uses)
         variables = variables_of(function)
         for name, value in (variables.globals | variables.bound).items():
             if name not in variables.globals and name not in code.co_freevars:  # A parameter's default.
@@ -200,7 +200,7 @@ class _SourceWalk:
             elif not _is_dunder(name):  # ``__file__`` differs in each job.
                 self.add_variable(name, value)
 
-    def _note_changes(self, function: FunctionType, uses: NameUses) -> None:
+    def _record_changes(self, function: FunctionType, uses: NameUses) -> None:
         changed = uses.changed_variables()
         if function not in self._owners:
             self._changed |= changed

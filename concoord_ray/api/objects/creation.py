@@ -61,10 +61,10 @@ from concoord_ray.protocol.commands import (
     OWN,
     Create,
     HandleRef,
-    Keep,
-    Keeping,
     MethodFlag,
     ObjectInfo,
+    ReferenceChange,
+    UpdateReferences,
     any_has,
 )
 from concoord_ray.protocol.family_keys import IDLE_TTL
@@ -298,7 +298,9 @@ class ReplicatedClass(Generic[P, H_co]):
         if info.name is None:  # An unnamed object is deleted once it is unreferenced.
             # Pin a detached object until it is deleted. The flag ``RELEASES`` makes the call uncancellable.
             if self.chosen.get("lifetime") == "detached":
-                connection.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=RELEASES)
+                connection.client.call(
+                    UpdateReferences(OWN, ReferenceChange.PIN, (HandleRef(info.object_id),)), flags=RELEASES
+                )
             else:
                 counted_ref = CountedReference.of_creator(info.object_id, connection.client)
         return Handle(connection.plan.name, connection.plan.ensemble, info, counted_ref)

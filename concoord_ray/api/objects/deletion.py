@@ -101,19 +101,21 @@ def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
 def _delete_shards(family: ObjectInfo, handle_ensemble: str, *, force: bool) -> None:
     """Delete a sharded family in three phases (check, close, free the name), so that a retry is always safe."""
 
-    def delete_shard(ensemble: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
+    def delete_shard(ensemble: str, *, is_dry_run: bool = False, keeps_name: bool = False) -> None:
         """Run one phase on one shard: check it (dry run), close it (``keeps_name``), or else free its name."""
         with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
             connection, shard = ask(ensemble, Lookup(family.name or ""))
             is_same_family = shard.ensembles == family.ensembles  # Otherwise another family has the name there.
             # In the last phase, skip a shard that is not closed: it has been created since.
-            if is_same_family and (is_trial or keeps_name or shard.is_closed):
-                deletion = Delete(shard.object_id, force, is_trial=is_trial, keeps_name=keeps_name, site=current_site())
+            if is_same_family and (is_dry_run or keeps_name or shard.is_closed):
+                deletion = Delete(
+                    shard.object_id, force, is_dry_run=is_dry_run, keeps_name=keeps_name, site=current_site()
+                )
                 connection.client.call(deletion)
 
     action = f"delete() of {family.name!r}"
     # Check whether any shard would refuse, before changing anything.
-    in_each(f"{action} has changed nothing: its check", family.ensembles, partial(delete_shard, is_trial=True))
+    in_each(f"{action} has changed nothing: its check", family.ensembles, partial(delete_shard, is_dry_run=True))
     # Close every shard, which deletes the objects of its keys. The name stays taken.
     in_each(action, family.ensembles, partial(delete_shard, keeps_name=True))
     # Free the name. The handle's own ensemble goes last, so that a retry still finds the family there.

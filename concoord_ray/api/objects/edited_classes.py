@@ -46,7 +46,7 @@ def expecting_class(handle: Handle[Any], cls: type, creation: Create) -> Handle[
     difference = (
         f"another max_concurrency than {limit}"
         if has_class
-        else f"another version of its class{_at(info.about.place)} than this program's{_at(about.place)}"
+        else f"another version of its class{_at(info.about.location)} than this program's{_at(about.location)}"
     )
     ensemble_name = handle.concoord_ensemble_name()
     # Without this keyword, the advice would reach an object of the same name in the default ensemble.

@@ -200,7 +200,7 @@ def upgrade(
     decorated = _with_preserved_order(_with_sent_class(decorated, handle), handle)
     command, may_call_ray = _make_command(decorated, migrate, classes)
     was_imported = handle.concoord_info().about.module == LIBRARY != command.about.module
-    command = replace(command, release=release_text, force=force, skips_checks=not check, is_trial=dry_run)
+    command = replace(command, release=release_text, force=force, skips_checks=not check, is_dry_run=dry_run)
     prepare = partial(prepare_for, cls=decorated.cls, classes=classes, migrate=migrate)
     command = replace(
         command, time_zone=local_zone() if local_time_zone else None, is_lenient=is_lenient(decorated.cls)
@@ -275,7 +275,7 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
         class_name=cls.__name__,
         cls=new_class.encoded,
         methods=with_call_order(cls, new_class.methods, decorated.options),  # Flags, with the options' call ordering.
-        about=replace(new_class.about, place=with_package_hash(cls, new_class.about.place)),
+        about=replace(new_class.about, location=with_package_hash(cls, new_class.about.location)),
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
         class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),
@@ -359,7 +359,7 @@ def _upgrade_shards(family: SpreadHandle, command: Upgrade, prepare: _Prepare) -
         ensemble_id, _ = last_shard.concoord_reference()
         upgrade_id = f"{lineage_of(ensemble_id)} {info.object_id} {info.version}"  # A recovery keeps the lineage.
         command = replace(command, upgrade_id=upgrade_id.encode())
-    _raise_any_refusal(family, replace(command, is_trial=True), prepare)
+    _raise_any_refusal(family, replace(command, is_dry_run=True), prepare)
     family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, prepare(shard, command)), last)
     family.concoord_update(family.concoord_look_up())  # Refresh the family handle's methods.
 

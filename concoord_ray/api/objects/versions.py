@@ -55,7 +55,7 @@ def has_had_class(handle: Handle[Any], cls: type) -> bool:
     if versions is None:  # Such an ensemble compares only ids, and tells the result only in a dry run.
         trial = Upgrade(info.family or info.object_id, cls.__name__, local.encoded, local.methods, local.about)
         with suppress(UpgradeRefused):
-            answer = handle.concoord_connection().client.call(msgspec.structs.replace(trial, is_trial=True))
+            answer = handle.concoord_connection().client.call(msgspec.structs.replace(trial, is_dry_run=True))
             report = decode_upgrade_report(answer[2])
             return report.new_version == report.old_version or imports_unchanged(info.about, cls)
         return False

@@ -9,7 +9,7 @@ from concoord_ray.api.objects.lookup import checked_positive, reader_of
 from concoord_ray.api.operations.deadlocks import find_deadlocks
 from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.on_ray.caller.ensemble_connection import ask
-from concoord_ray.protocol.commands import DescribeObject, ListUses, ListWaits, ObjectInfo
+from concoord_ray.protocol.commands import DescribeObject, ListLockTable, ListWaits, ObjectInfo
 from concoord_ray.protocol.reports import (
     ObjectReport,
     StateEntry,
@@ -46,7 +46,7 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
             print([use.name for use in concoord.ps().used])  # ['books']
         ```
     """
-    lock_table = read_lock_table(reader_of(ensemble), ListUses(checked_positive(limit)), decode_lock_table)
+    lock_table = read_lock_table(reader_of(ensemble), ListLockTable(checked_positive(limit)), decode_lock_table)
     if not lock_table.n_waiting:
         return lock_table
     graph = _read_wait_graph(ensemble)

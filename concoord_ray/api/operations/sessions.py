@@ -13,7 +13,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.inputs.durations import Duration, as_seconds
 from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.ensemble_connection import ask, connection_to
-from concoord_ray.protocol.commands import CancelCall, EndSession, ListUses
+from concoord_ray.protocol.commands import CancelCall, EndSession, ListLockTable
 from concoord_ray.protocol.reports import SessionUses, decode_session_lock_table
 
 
@@ -50,7 +50,9 @@ def lease(seconds: Duration, *, ensemble: str | None = None) -> contextlib.Abstr
 def session_lock_table(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
     """Return what one session holds and waits for, as ``ps`` does. Raises ConfigurationError if it does not exist."""
     return read_lock_table(
-        reader_of(ensemble), ListUses(checked_positive(limit), checked_positive(session)), decode_session_lock_table
+        reader_of(ensemble),
+        ListLockTable(checked_positive(limit), checked_positive(session)),
+        decode_session_lock_table,
     )
 
 

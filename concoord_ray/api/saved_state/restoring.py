@@ -34,7 +34,7 @@ from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress, re
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
-from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
+from concoord_ray.protocol.commands import Lookup, ObjectInfo, RestoreObject, Resume
 from concoord_ray.protocol.family_keys import name_is_taken, shard_of, split_name
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.storage.archive.bucket import retrying_until
@@ -165,7 +165,7 @@ def _choose_replaying_replica(run: Run) -> int:
     return followers_first[0].index if followers_first else 0
 
 
-def _restore_command(saved: SavedState, name: str, to: str, plan: Plan, *, replace: bool = False) -> Reinstate:
+def _restore_command(saved: SavedState, name: str, to: str, plan: Plan, *, replace: bool = False) -> RestoreObject:
     """Build the command that copies the object ``name`` from ``saved`` into the running ensemble, named ``to``.
 
     Raises an error, before anything has changed, if the object is missing, quarantined, or too large for one command.

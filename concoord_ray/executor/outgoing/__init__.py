@@ -5,8 +5,8 @@ This is a transactional outbox. Say that a method runs ``await embed.remote(shar
 1. ``embed`` is a stand-in (``ray_types.ray_tasks``). It appends the call to the object's ``outbox``, and returns a
    ``Ref`` (``refs``). The method awaits a plain future of the event loop. Every replica does that, and sends nothing.
 2. The **dispatcher** of the object's Ray job is a client of the ensemble (``dispatcher``). It sends an ``Exchange``,
-   whose reply contains a **request** (``Order``) for the call. Like any reply, that is sent only when its slot is
-   decided and all that it depends on is committed.
+   whose reply contains a **request** (``DispatchRequest``) for the call. Like any reply, that is sent only when its
+   slot is decided and all that it depends on is committed.
 3. The dispatcher submits the call. Its next ``Exchange`` acknowledges the request, and that or a later one delivers the
    result. The method continues within that command, whose reply contains its next calls. So a step is one command.
 

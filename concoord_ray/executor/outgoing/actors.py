@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from concoord_ray.executor.outgoing.outbox import CallOutbox, OutboxCall
 from concoord_ray.executor.outgoing.refs import Ref
-from concoord_ray.protocol.outgoing import CREATED, Order, RefResult, ResultKind, SentRef
+from concoord_ray.protocol.outgoing import CREATED, DispatchRequest, RefResult, ResultKind, SentRef
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, OwnedHandle, awaited_actor, dead_actor
@@ -67,9 +67,9 @@ class ActorLife(OutboxCall):
         return hashlib.blake2b(self.id.encode(), digest_size=_ID_BYTES).digest()
 
     @override
-    def order(self, object_id: int) -> Order:
-        order = OutboxCall.order(self, object_id)
-        return order if order.submission is None else order.as_creation()
+    def request(self, object_id: int) -> DispatchRequest:
+        request = OutboxCall.request(self, object_id)
+        return request if request.submission is None else request.as_creation()
 
     @override
     def on_resubmit(self) -> None:

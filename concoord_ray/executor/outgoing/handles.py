@@ -47,8 +47,8 @@ from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Refere
 from concoord_ray.runtime.wait_limits import checked_timeout
 
 #: Plain ints, because each operation on an enum flag takes half a microsecond.
-_ACQUIRES = int(MethodFlag.TAKES)
-_RELEASES = int(MethodFlag.GIVES_BACK)
+_ACQUIRES = int(MethodFlag.ACQUIRES)
+_RELEASES = int(MethodFlag.RELEASES)
 _FAMILY_METHODS = {"__contains__": CONTAINS, "contains": CONTAINS, "configure": CONFIGURE}
 #: Options of Ray that make no difference to a call that executes exactly once.
 _IGNORED_OPTIONS = frozenset({"concurrency_group", "enable_task_events", "max_task_retries", "name"})

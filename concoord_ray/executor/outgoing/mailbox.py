@@ -73,8 +73,8 @@ _MAX_CHECKED = 64
 _UNDOES_UNREAD = 14
 #: The result of ``sys.getrefcount`` for a value that only one container references.
 _ONE_REFERENCE = 2
-_ACQUIRES = int(MethodFlag.TAKES)
-_RELEASES = int(MethodFlag.GIVES_BACK)
+_ACQUIRES = int(MethodFlag.ACQUIRES)
+_RELEASES = int(MethodFlag.RELEASES)
 _CANCELLED = CallCancelled("The call was cancelled.")
 _NOT_GATHERED = CallCancelled("A gather of this ref was cancelled or has failed, so what the call took was given back.")
 _ROLLED_BACK = OutcomeUnknown(

@@ -1,11 +1,11 @@
 """The transactional outbox of one replicated object: its Ray calls, from ``.remote()`` until the results are logged.
 
 The outbox is replicated state, and never calls Ray itself. The **dispatcher** of the object's Ray job, an actor whose
-successive instances are numbered by **term**, fetches a **request** (``Order``) for each call, acknowledges it, submits
-the call, and reports the results. If a dispatcher is lost, its unfinished calls are resubmitted in the next term. When
-the object moves to another job, its existing calls are **left** with the previous job's dispatcher. A request has a
-**revision**, which increases when the call is cancelled or a value is wanted. A call without a ``target`` only fetches
-a value from Ray's object store. An error that no code has read is **unread**, and is eventually reported.
+successive instances are numbered by **term**, fetches a **request** (``DispatchRequest``) for each call, acknowledges
+it, submits the call, and reports the results. If a dispatcher is lost, its unfinished calls are resubmitted in the next
+term. When the object moves to another job, its existing calls are **left** with the previous job's dispatcher. A
+request has a **revision**, which increases when the call is cancelled or a value is wanted. A call without a ``target``
+only fetches a value from Ray's object store. An error that no code has read is **unread**, and is eventually reported.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import (
     ACTOR_ARGUMENT,
     CREATED,
-    CallNews,
     CallSpec,
+    Completions,
     CopiedObject,
-    Order,
+    DispatchRequest,
     RefKey,
     RefResult,
     ResultKind,
@@ -96,7 +96,7 @@ class OutboxCall(StoresTimes):
         is_killed = is_of_own_actor and self.refs[-1].concoord_is_killed()
         return is_killed or self.cancel is not None or self.name == "__ray_terminate__"
 
-    def order(self, object_id: int) -> Order:
+    def request(self, object_id: int) -> DispatchRequest:
         """Build the dispatcher's request: the submission until it is acknowledged, values to fetch, and any cancel."""
         submission = None
         if self.target is not None and not self.is_received:
@@ -113,7 +113,7 @@ class OutboxCall(StoresTimes):
                 copies=self.copies or {},  # If objects were copied: the copies that replace handles in the arguments.
             )
         fetch = {index: ref.outcome for index, ref in self.fetching.items() if ref.outcome is not None}
-        return Order(object_id, self.id, self.revision, submission, fetch, self.cancel)
+        return DispatchRequest(object_id, self.id, self.revision, submission, fetch, self.cancel)
 
     def mark_offered(self) -> None:
         """Record that the request is in a reply to the dispatcher, so that the call may run from now on."""
@@ -438,7 +438,7 @@ class CallOutbox(Primitive):
         """The ids of the refs whose errors no code has read."""
         return list(self._unread)
 
-    def apply_completions(self, term: int, completions: CallNews) -> list[Ref]:
+    def apply_completions(self, term: int, completions: Completions) -> list[Ref]:
         """Apply the dispatcher's acknowledgements and results.
 
         Return refs for the errors to report because no code will read them: those of dropped refs that were not passed

@@ -7,8 +7,8 @@ pickled as names and ids, and uses the connection of the process that it is unpi
 ``Method`` makes the calls, and ``Handle`` returns a ``Method`` for each attribute. A **family** has one object for each
 key (``_FamilyHandle``), and may be sharded over several ensembles (``SpreadHandle``). Unnamed objects are reference
 counted (``reference_counting``). A call's **owner** identifies the calling thread or task, which holds any grant (such
-as a lock) that the call acquires. A method's flags say whether it acquires (``TAKES``, alias ``ACQUIRES``), releases
-(``GIVES_BACK``, alias ``RELEASES``), or may wait inside its object (``PARKS``). Pickles and stored hashes
+as a lock) that the call acquires. A method's flags say whether it acquires (``ACQUIRES``, alias ``ACQUIRES``), releases
+(``RELEASES``, alias ``RELEASES``), or may wait inside its object (``PARKS``). Pickles and stored hashes
 name ``received`` and the classes of handles and methods by this module, so they cannot move.
 
 A Ray worker imports this module during its first call, when it unpickles a handle. So whatever a call with plain
@@ -817,10 +817,10 @@ class Handle(HandleBase, Reference, Generic[T]):
         if flags is None:
             raise no_method(self._info, name)
         handle = self.__copy__()  # A method that referred to self would form a cycle, and delay its collection.
-        if flags & MethodFlag.TAKES:
+        if flags & MethodFlag.ACQUIRES:
             # Look up ``release`` and the like now. Ctrl-C during a later lookup would keep the caller from releasing.
             for other_name, other_flags in self._info.methods.items():
-                if other_flags & MethodFlag.GIVES_BACK:
+                if other_flags & MethodFlag.RELEASES:
                     self.__dict__.setdefault(other_name, _make_method(handle, other_name, other_flags))
         # An ``IN_CALLER`` method, such as ``holding`` or ``watch``, runs in this process and calls other methods.
         method: Any = (

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 #: Calls that ``ray.cancel``, or the loss of their last ref, must be able to undo.
-_ACQUIRES = int(MethodFlag.TAKES)
+_ACQUIRES = int(MethodFlag.ACQUIRES)
 _CANCELLABLE = PARKS | _ACQUIRES
 #: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task.
 _WAIT_FOR_REPLY_S = 0.003

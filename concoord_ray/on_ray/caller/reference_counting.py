@@ -30,7 +30,7 @@ from concoord_ray.on_ray.cluster.records import gcs_entries
 from concoord_ray.on_ray.ray_private.ref_counts import counts_references, new_token, stays_in_job
 from concoord_ray.on_ray.ray_private.worker import before_disconnect, current_job
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
+from concoord_ray.protocol.commands import OWN, HandleRef, ReferenceChange, UpdateReferences
 
 logger = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ class CountedReference:
         with self._lock:
             if self._registration is None and (at_once or client.tracker.session_id):
                 self._finalizer = client.finalize(self, partial(client.tracker.unused.append, self._handle_ref))
-                self._registration = _update_references(client, Keeping.KEEPS, (self._handle_ref,), current_job())
+                self._registration = _update_references(client, ReferenceChange.ADD, (self._handle_ref,), current_job())
             elif self._registration is not None and isinstance(self._registration.outcome, Reply):
                 self._received_token = None
 
@@ -159,7 +159,7 @@ class CountedReference:
         token = new_token(partial(_unregister, client, self._handle_ref)) if is_counted else None
         timeout_s = client.boot.config.quorum_timeout_s
         client.wait_until_open(timeout_s)  # References are registered per session, so one must be open.
-        change = Keeping.FOR_GOOD if token is None else Keeping.GIVES
+        change = ReferenceChange.PIN if token is None else ReferenceChange.ADD_IN_TRANSIT
         if not _is_confirmed(client, _update_references(client, change, (self._handle_ref,), job), timeout_s):
             raise QuorumLost(
                 f"There has been no leader in ensemble {client.boot.name!r} for {timeout_s:.1f} s. Until there is "
@@ -188,11 +188,11 @@ def token_for(handles: list[Any]) -> Any:
 
 
 def _update_references(
-    client: Client, change: Keeping, handle_refs: tuple[HandleRef, ...], job: str = ""
+    client: Client, change: ReferenceChange, handle_refs: tuple[HandleRef, ...], job: str = ""
 ) -> PendingCall:
     """Send a command that applies ``change`` to the references to these objects. Return the call without waiting."""
     watch_end(client, job)
-    call = PendingCall(Keep(OWN, change, handle_refs, job=job), flags=RELEASES)
+    call = PendingCall(UpdateReferences(OWN, change, handle_refs, job=job), flags=RELEASES)
     client.begin(call)
     return call
 
@@ -237,7 +237,7 @@ def _unregister(client: Client, handle_ref: HandleRef) -> None:
     Ray calls this when the last copy of the token that this process sent is gone. By then this process has no handle to
     the object, and every receiver that needs the object has registered.
     """
-    _update_references(client, Keeping.LETS_GO, (handle_ref,))
+    _update_references(client, ReferenceChange.REMOVE, (handle_ref,))
     _tokens_out.discard(handle_ref)
 
 
@@ -261,7 +261,7 @@ def _reference_for_child() -> None:
         return
     for connection in connections():
         client = connection.client
-        call = _update_references(client, Keeping.FOR_GOOD, handle_refs, current_job())
+        call = _update_references(client, ReferenceChange.PIN, handle_refs, current_job())
         if not _is_confirmed(client, call, client.boot.config.cancel_timeout_s):
             logger.warning("a forked child may lose objects without a name: nobody leads %r", client.boot.name)
 

@@ -36,7 +36,7 @@ from concoord_ray.on_ray.cluster.dispatchers import find_dispatchers, start_disp
 from concoord_ray.on_ray.ray_private.object_locations import is_owned_here, location_of, ref_at
 from concoord_ray.on_ray.ray_private.worker import before_disconnect, current_job, is_ray_client
 from concoord_ray.protocol.commands import encode_message
-from concoord_ray.protocol.outgoing import ObjectPlace, RefKey, RefResult, ResultKind, SentRef, keys_in
+from concoord_ray.protocol.outgoing import ObjectLocation, RefKey, RefResult, ResultKind, SentRef, keys_in
 from concoord_ray.runtime.pickling.values.caller_classes import CalleeTypes
 from concoord_ray.runtime.pickling.values.unpickling import why_unreadable
 
@@ -79,7 +79,7 @@ def rebuild(sent: SentRef) -> Any:
     if sent.result.kind is not ResultKind.STORED:
         value = value_of(sent.result)
         return ray.put(_Wrapped(value) if isinstance(value, ray.ObjectRef) else value)  # ``put`` refuses a bare ref.
-    ref = ref_at(msgspec.msgpack.decode(sent.result.payload, type=ObjectPlace))
+    ref = ref_at(msgspec.msgpack.decode(sent.result.payload, type=ObjectLocation))
     if ref is None:  # The value was in another cluster.
         return ray.put(lost_error(sent.key))
     _RENEWER.add(_Borrowing(sent.key, ref, time.monotonic() + _DISPATCHER_TIMEOUT_S))

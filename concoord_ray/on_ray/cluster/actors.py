@@ -425,7 +425,7 @@ class ReplicaActor(RoleActor):
 
     async def seed(self, snapshot: bytes) -> None:
         """Load the bootstrap snapshot, from which a new run begins."""
-        await (await self._replica()).seed(snapshot)
+        await (await self._replica()).load_bootstrap_snapshot(snapshot)
 
     async def expect_seed(self, after_manifest: int) -> None:
         """Keep clients waiting: this run is being bootstrapped, and will claim the archive after this manifest."""

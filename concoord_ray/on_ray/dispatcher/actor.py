@@ -46,7 +46,7 @@ from concoord_ray.on_ray.ray_private import remote_functions
 from concoord_ray.on_ray.ray_private.actor_handles import handle_of, is_actor_dead
 from concoord_ray.on_ray.ray_private.object_locations import sizes_of
 from concoord_ray.protocol.callers import JobEnvironment
-from concoord_ray.protocol.commands import AwaitOrders, Command, Exchange
+from concoord_ray.protocol.commands import AwaitRequests, Command, Exchange
 from concoord_ray.protocol.outgoing import RefKey, ResultKind, SentRef
 from concoord_ray.roles.process.process_priority import raise_priority
 from concoord_ray.runtime.pickling.ray_types import ray_refs
@@ -193,7 +193,7 @@ class _RayLink:
 
     def call(self, command: Command, *, readonly: bool = False) -> Any:
         client = self._connection().client
-        result = client.call(command, readonly=readonly, flags=PARKS if type(command) is AwaitOrders else 0)
+        result = client.call(command, readonly=readonly, flags=PARKS if type(command) is AwaitRequests else 0)
         if type(command) is Exchange and client.tracker.may_have_expired():
             raise SessionExpired("This process has paused, so another dispatcher may have these orders by now.")
         return result
@@ -260,7 +260,7 @@ class DispatcherActor:
         self._dispatcher.wake().wait()
         try:
             if term := self._dispatcher.term:
-                self._link.call(AwaitOrders(self._job, term))
+                self._link.call(AwaitRequests(self._job, term))
                 return
         except ConcoordError as error:
             logger.info("the dispatcher of job %s waits again: %s", self._job, error)

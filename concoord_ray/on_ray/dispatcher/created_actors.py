@@ -24,7 +24,15 @@ from concoord_ray.on_ray.caller.stored_refs import as_error_of_ray, value_of
 from concoord_ray.on_ray.dispatcher.exchange_buffer import ExchangeBuffer
 from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.dispatcher.results import encode_error
-from concoord_ray.protocol.outgoing import CallSpec, Order, RefKey, RefResult, ResultKind, SentRef, key_of_result
+from concoord_ray.protocol.outgoing import (
+    CallSpec,
+    DispatchRequest,
+    RefKey,
+    RefResult,
+    ResultKind,
+    SentRef,
+    key_of_result,
+)
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, AwaitedActor
 from concoord_ray.runtime.pickling.values.values import encode
 
@@ -103,10 +111,10 @@ class CreatedActors:
         """The keys of all tracked actors, for asking the ensemble which of them are still referenced."""
         return list(self._actors)
 
-    def _key_of(self, request: Order) -> str:
+    def _key_of(self, request: DispatchRequest) -> str:
         return key_of_result(self._exchanges.job, self._ensemble, request.object_id, f"{request.call_id}.0")
 
-    def create(self, request: Order, call: CallSpec, submit: Callable[[], Any]) -> None:
+    def create(self, request: DispatchRequest, call: CallSpec, submit: Callable[[], Any]) -> None:
         """Create an actor by calling ``submit``, and queue its handle or the error as the call's result for the log."""
         try:
             if request.cancel is not None:  # A method has killed the actor before it was created.
@@ -146,7 +154,7 @@ class CreatedActors:
             raise found.with_traceback(None)
         return found
 
-    def cancel(self, request: Order) -> None:
+    def cancel(self, request: DispatchRequest) -> None:
         """Kill the actor that a cancelled call has created, if it has created one."""
         if self._actors and (key := self._key_of(request)) in self._actors:
             self._end(key)

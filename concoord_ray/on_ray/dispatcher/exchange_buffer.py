@@ -14,12 +14,12 @@ import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.protocol.commands import Exchange
-from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, EXCHANGE_CALLS, CallNews, Orders, RefResult
+from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, EXCHANGE_CALLS, Completions, DispatchRequests, RefResult
 
 #: The code of this many tasks is cached, so that the ensemble need not send it again.
 _KNOWN_TASKS = 32
 
-_decode_requests = msgspec.msgpack.Decoder(Orders).decode
+_decode_requests = msgspec.msgpack.Decoder(DispatchRequests).decode
 
 
 class ExchangeBuffer:
@@ -33,7 +33,7 @@ class ExchangeBuffer:
         self.job = job
         self.term = term
         self._max_bytes = min(EXCHANGE_BYTES, config.max_payload_bytes // 4)
-        self._completions: defaultdict[int, CallNews] = defaultdict(CallNews)
+        self._completions: defaultdict[int, Completions] = defaultdict(Completions)
         self._results: deque[tuple[int, str, int, RefResult]] = deque()
         self._code: dict[bytes, bytes] = {}
         #: The exchange in flight. It is retried unchanged, whether or not it was executed.
@@ -79,7 +79,7 @@ class ExchangeBuffer:
             self._is_requested = False  # The flag asks for an exchange even without results. This one satisfies it.
         return self._in_flight
 
-    def apply_reply(self, reply: bytes) -> Orders:
+    def apply_reply(self, reply: bytes) -> DispatchRequests:
         """Decode the requests in the reply to the last exchange, and queue their acknowledgements for the next.
 
         The ensemble omits task code that this dispatcher has cached, so that code is added to the returned requests.
@@ -87,7 +87,7 @@ class ExchangeBuffer:
         requests = _decode_requests(reply)
         self._in_flight = None
         self._is_requested |= requests.has_more  # If the reply was full, another exchange is due.
-        for request in requests.orders:  # A request's revision grows when it changes, as by a cancellation.
+        for request in requests.requests:  # A request's revision grows when it changes, as by a cancellation.
             self._completions[request.object_id].received.append((request.call_id, request.revision))
         for object_id in requests.deleted:  # Deleted replicated objects, whose calls are to be cancelled.
             self._completions[object_id].knows_deletion = True

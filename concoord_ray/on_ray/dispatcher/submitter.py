@@ -36,8 +36,8 @@ from concoord_ray.protocol.outgoing import (
     KILL,
     LARGE_RESULT_BYTES,
     CallSpec,
-    Order,
-    Orders,
+    DispatchRequest,
+    DispatchRequests,
     RefResult,
     ResultKind,
     SentRef,
@@ -134,9 +134,9 @@ class Submitter:
         """Whether no call is running."""
         return not self._running
 
-    def execute(self, requests: Orders) -> None:
+    def execute(self, requests: DispatchRequests) -> None:
         """Execute a batch of requests in order: submit, cancel or fetch. Then stop the calls of deleted objects."""
-        for request in requests.orders:
+        for request in requests.requests:
             if request.submission is not None:  # ``_start`` also handles a call that is cancelled already.
                 self._start(request, request.submission, requests.code)
             elif request.cancel is not None:
@@ -180,7 +180,7 @@ class Submitter:
 
     # Submitting.
 
-    def _start(self, request: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
+    def _start(self, request: DispatchRequest, call: CallSpec, code: dict[bytes, bytes]) -> None:
         """Submit a call or create an actor, pin the call's refs, and start watching for their results.
 
         A submission error becomes the call's result. A result that a method awaits is fetched. Any other is measured
@@ -204,7 +204,7 @@ class Submitter:
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
 
-    def _checked(self, request: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
+    def _checked(self, request: DispatchRequest, call: CallSpec, submit: Callable[[], Any]) -> Any:
         """Return ``submit()``. For a suspect, raise if it is to be abandoned, and blame it for a crash meanwhile."""
         if not is_suspect(call):
             return submit()
@@ -212,7 +212,7 @@ class Submitter:
         with self._backend.crashes.blaming(request.call_id):
             return submit()
 
-    def _submit(self, request: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
+    def _submit(self, request: DispatchRequest, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
         """Unpickle a task or actor call, submit it to Ray, and return its refs. Raises if it cannot or must not run."""
         if request.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")

@@ -31,7 +31,7 @@ from concoord_ray.on_ray.handover import claiming
 from concoord_ray.on_ray.handover.guests import Inbox, Outbox, find_ready_guest
 from concoord_ray.on_ray.ray_private.cluster import draining_nodes
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.commands import ListUses
+from concoord_ray.protocol.commands import ListLockTable
 from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.protocol.net.probe import check_tls
 from concoord_ray.protocol.reports import Uses, decode_lock_table
@@ -255,7 +255,7 @@ class Observation(Facts):
         """The ensemble's lock table, which lists its holders, or None if the ensemble does not reply."""
         try:
             client = connection_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
-            return read_lock_table(partial(client.call, readonly=True), ListUses(_LISTED), decode_lock_table)
+            return read_lock_table(partial(client.call, readonly=True), ListLockTable(_LISTED), decode_lock_table)
         except ConcoordError:
             return None
 

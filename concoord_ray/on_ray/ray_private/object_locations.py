@@ -14,7 +14,7 @@ from concoord_ray.on_ray.ray_private import find, signs_of_change
 from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
 from concoord_ray.on_ray.ray_private.worker import ReadyRef, current_job, is_ray_client, worker_id
 from concoord_ray.protocol.callers import cluster_of
-from concoord_ray.protocol.outgoing import ObjectPlace
+from concoord_ray.protocol.outgoing import ObjectLocation
 
 
 def _core_worker() -> Any:
@@ -26,7 +26,7 @@ def _core_worker() -> Any:
     return find("ray._private.worker", "global_worker.core_worker")
 
 
-def location_of(ref: Any) -> ObjectPlace:
+def location_of(ref: Any) -> ObjectLocation:
     """Return the plain data from which ``ref_at`` rebuilds a ref. Raises TypeError outside the cluster.
 
     If Ray's internals change: this raises, and no ref can be stored.
@@ -35,11 +35,11 @@ def location_of(ref: Any) -> ObjectPlace:
     if isinstance(ref, RefAlias):
         ref = ref.shared()
     if type(ref) is ReadyRef:
-        return ObjectPlace(cluster_of(current_job()), *ref._parts)
-    return ObjectPlace(cluster_of(current_job()), ref.binary(), core.get_owner_address(ref))
+        return ObjectLocation(cluster_of(current_job()), *ref._parts)
+    return ObjectLocation(cluster_of(current_job()), ref.binary(), core.get_owner_address(ref))
 
 
-def ref_at(location: ObjectPlace) -> ray.ObjectRef[Any] | None:
+def ref_at(location: ObjectLocation) -> ray.ObjectRef[Any] | None:
     """Rebuild a stored ref, or return None if it was in another cluster. Raises TypeError in a fork or Ray Client.
 
     The ref does not keep its value alive: the owner learns of this borrower only if Ray also passes it the same ref.

@@ -13,7 +13,7 @@ from itertools import accumulate
 import msgspec
 
 from concoord_ray.config import Config
-from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Keep
+from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, UpdateReferences
 from concoord_ray.protocol.decoding import command_of
 
 #: The encoded size of an entry without its command and acks, of each ack, and of each seq in ``Entry.after``.
@@ -47,7 +47,7 @@ def _affected_session(entry: Entry) -> int:
     if entry.session != NO_SESSION:
         return entry.session
     command = command_of(entry)
-    return command.session if isinstance(command, (ExpireSession, Keep)) else NO_SESSION
+    return command.session if isinstance(command, (ExpireSession, UpdateReferences)) else NO_SESSION
 
 
 class _ProposedBatch(msgspec.Struct, gc=False):

@@ -21,5 +21,5 @@ With ``storage=`` each replica also appends the decided log to its directory, on
 
 All saved state is restored in one way. ``cluster.initial_snapshot`` has it replayed beside a replica
 (``supervision.replay``), and the resulting snapshot bootstraps a new run. ``restore`` instead takes one object from
-that snapshot, and the command ``Reinstate`` adds it to the running state with new ids.
+that snapshot, and the command ``RestoreObject`` adds it to the running state with new ids.
 """

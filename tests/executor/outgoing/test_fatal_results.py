@@ -45,7 +45,7 @@ def deliver(log: JudgedLog, kind: ResultKind) -> tuple[Client, int, Entry]:
     client = log.open()
     reader = client.create(Reader)
     ledger = ExchangeBuffer("", result(client.ask(Attach("", "here"))), Config())
-    first, second = ledger.apply_reply(result(client.ask(ledger.next_exchange()))).orders
+    first, second = ledger.apply_reply(result(client.ask(ledger.next_exchange()))).requests
     ledger.add_result(reader, first.call_id, 0, RefResult(kind, _FATAL))
     ledger.add_result(reader, second.call_id, 0, RefResult(ResultKind.VALUE, _HARMLESS))
     return client, reader, client.entry(ledger.next_exchange())

@@ -27,15 +27,15 @@ from concoord_ray.protocol.commands import (
     Construct,
     Delete,
     DescribeOutgoing,
-    Enlist,
     FindRefs,
+    RegisterObject,
     Resume,
 )
 from concoord_ray.protocol.outgoing import (
     MAP_MODULE,
     CallSpec,
+    DispatchRequest,
     Grounds,
-    Order,
     OutgoingSummary,
     RefResult,
     RefsInUse,
@@ -89,18 +89,18 @@ def ingest(version: bytes) -> type:
     return Ingest
 
 
-def spec_of(order: Order) -> CallSpec:
+def spec_of(order: DispatchRequest) -> CallSpec:
     assert order.submission is not None
     return order.submission
 
 
-def argument_of(order: Order) -> Any:
+def argument_of(order: DispatchRequest) -> Any:
     """Return the one argument of a call. A replicated object comes as its ``ObjectInfo``."""
     (argument,), _, _ = decode(spec_of(order).arguments, lambda _, info: info)
     return argument
 
 
-def labels(orders: list[Order]) -> list[Any]:
+def labels(orders: list[DispatchRequest]) -> list[Any]:
     return list(map(argument_of, orders))
 
 
@@ -113,13 +113,13 @@ class Term:
         self.code: dict[bytes, bytes] = {}
         self.deleted: list[int] = []
 
-    def exchange(self, *finished: Order) -> list[Order]:
+    def exchange(self, *finished: DispatchRequest) -> list[DispatchRequest]:
         for order in finished:
             self.ledger.add_result(order.object_id, order.call_id, 0, DONE)
         orders = self.ledger.apply_reply(result(self._client.ask(self.ledger.next_exchange())))
         self.code |= orders.code
         self.deleted += orders.deleted
-        return orders.orders
+        return orders.requests
 
     def versions(self) -> list[bytes]:
         """Return the code of each task in the next orders."""
@@ -138,7 +138,7 @@ class Jobs:
     def create(self, environment: JobEnvironment, **fields: Any) -> int:
         command = replace(creation(ingest(b"v1")), creator=Creator("a", environment=environment), **fields)
         object_id: int = result(self.caller.ask(command)).object_id
-        self.caller.ask(Enlist(object_id))
+        self.caller.ask(RegisterObject(object_id))
         return object_id
 
     def attach(self, job: str, environment: JobEnvironment) -> Term:
@@ -154,7 +154,7 @@ class Jobs:
         """Return the object's job afterwards."""
         claim = ClaimCalls(0, Grounds.UPGRADE, job, environment)
         result(self.caller.ask(replace(upgrading(self.id, ingest(version)), claim=claim)))
-        return str(result(self.caller.ask(Enlist(self.id))))
+        return str(result(self.caller.ask(RegisterObject(self.id))))
 
     @property
     def summary(self) -> OutgoingSummary:
@@ -251,7 +251,7 @@ def test_an_earlier_environment_or_a_job_without_files_moves_calls_only_by_force
     assert jobs.upgrade("b", FIRST) == "a"
     assert jobs.upgrade("b", SECOND) == "b"
     assert [jobs.upgrade("c", environment) for environment in (FIRST, SHELL, VARIABLES)] == ["b"] * 3
-    assert jobs.claim(Grounds.FORCED_UPGRADE, "c", FIRST, is_trial=True) == "c"
+    assert jobs.claim(Grounds.FORCED_UPGRADE, "c", FIRST, is_dry_run=True) == "c"
     assert jobs.upgrade("d", SECOND) == "b"
     assert jobs.claim(Grounds.FORCED_UPGRADE, "c", FIRST) == "c"
     assert jobs.upgrade("d", SECOND) == "c"
@@ -338,7 +338,7 @@ def test_through_any_claims_and_losses_a_call_has_one_dispatcher_and_an_actor_it
     jobs = Jobs()
     environments = {"a": FIRST, "b": SECOND, "c": THIRD}
     terms = {"a": jobs.first}
-    running: dict[str, list[Order]] = {"a": []}
+    running: dict[str, list[DispatchRequest]] = {"a": []}
     finished: Counter[int] = Counter()
     made = []
 
@@ -411,7 +411,9 @@ def test_a_copy_is_held_although_its_original_has_never_called_ray(is_recovery: 
     jobs = Jobs()
     copy = jobs.caller.create(Workflow, RemoteTask("charge", b"", 1).remote, name="workflow")
     if is_recovery:
-        jobs.caller.ask(Enlist(copy))  # As for any class with a ``.remote``, even if that only calls other objects.
+        jobs.caller.ask(
+            RegisterObject(copy)
+        )  # As for any class with a ``.remote``, even if that only calls other objects.
         earlier = StateMachine("here")
         earlier.restore(jobs.log.machines[0].snapshot(), load=False)
         data = earlier.moved_to("here", site="site", is_copy=True)
@@ -472,7 +474,7 @@ def test_a_finished_map_gets_a_dispatcher_again_only_for_new_work() -> None:
     for job in "ab":
         command = replace(creation(LikeMap, name=job), creator=Creator(job))
         map_id = result(caller.ask(replace(command, about=replace(command.about, module=MAP_MODULE)))).object_id
-        caller.ask(Enlist(map_id))
+        caller.ask(RegisterObject(map_id))
         assert reported() == [()]
         assert not msgspec.msgpack.decode(result(log.look(FindRefs(job))), type=RefsInUse).has_objects
     caller.call(map_id, "start", "late")

@@ -15,7 +15,7 @@ from concoord_ray.on_ray.dispatcher import loop
 from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.protocol import execution_marker
 from concoord_ray.protocol.commands import Attach, encode_message
-from concoord_ray.protocol.outgoing import Orders
+from concoord_ray.protocol.outgoing import DispatchRequests
 from concoord_ray.runtime.coroutines import tasks
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
@@ -57,7 +57,7 @@ def test_an_await_does_not_pickle_the_refs_in_its_frame_which_lead_to_all_other_
 
 
 def test_a_dispatcher_takes_results_between_two_exchanges_of_orders() -> None:
-    answers = [encode_message(Orders(has_more=True))] * 9 + [encode_message(Orders())]
+    answers = [encode_message(DispatchRequests(has_more=True))] * 9 + [encode_message(DispatchRequests())]
 
     def call(command: Any) -> Any:
         return 1 if type(command) is Attach else answers.pop(0)

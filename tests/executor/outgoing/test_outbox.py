@@ -13,7 +13,15 @@ import pytest
 from concoord_ray.executor.outgoing import outbox
 from concoord_ray.executor.state_machine.effects.outgoing_calls import find_outbox
 from concoord_ray.protocol.commands import Attach, Exchange, FindRefs
-from concoord_ray.protocol.outgoing import CallNews, Order, Orders, RefKey, RefResult, RefsInUse, ResultKind
+from concoord_ray.protocol.outgoing import (
+    Completions,
+    DispatchRequest,
+    DispatchRequests,
+    RefKey,
+    RefResult,
+    RefsInUse,
+    ResultKind,
+)
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from tests.executor.state_machine.log import Log, calling, error, result
@@ -79,19 +87,19 @@ class Story:
     def call(self, method: str, *args: Any, **kwargs: Any) -> Any:
         return self.caller.call(self.worker, method, *args, **kwargs)
 
-    def attach(self) -> list[Order]:
+    def attach(self) -> list[DispatchRequest]:
         self.term = result(self.dispatcher.ask(Attach("", "here")))
         return self.tell()
 
-    def tell(self, **news: Any) -> list[Order]:
-        *woken, answer = self.dispatcher.send(Exchange("", self.term, {self.worker: CallNews(**news)}))
+    def tell(self, **news: Any) -> list[DispatchRequest]:
+        *woken, answer = self.dispatcher.send(Exchange("", self.term, {self.worker: Completions(**news)}))
         self.replies += woken
-        return msgspec.msgpack.decode(result(answer), type=Orders).orders
+        return msgspec.msgpack.decode(result(answer), type=DispatchRequests).requests
 
-    def confirm(self, *orders: Order) -> list[Order]:
+    def confirm(self, *orders: DispatchRequest) -> list[DispatchRequest]:
         return self.tell(received=[(order.call_id, order.revision) for order in orders])
 
-    def finish(self, order: Order, outcome: RefResult, index: int = 0) -> list[Order]:
+    def finish(self, order: DispatchRequest, outcome: RefResult, index: int = 0) -> list[DispatchRequest]:
         return self.tell(received=[(order.call_id, order.revision)], results=[(order.call_id, index, outcome)])
 
     def refs_in_use(self, *awaited: str) -> RefsInUse:

@@ -18,11 +18,11 @@ from concoord_ray.protocol.commands import (
     Command,
     Create,
     Entry,
-    Keep,
-    Keeping,
     ObjectInfo,
     OpenSession,
     Outcome,
+    ReferenceChange,
+    UpdateReferences,
     Upgrade,
     decode_plain,
     decode_refusal,
@@ -207,7 +207,7 @@ class Client:
 
 def for_good(session: int) -> Entry:
     """Return a command that keeps the session's objects after its end."""
-    return Entry(0, 0, (), encode_message(Keep(session, Keeping.FOR_GOOD)))
+    return Entry(0, 0, (), encode_message(UpdateReferences(session, ReferenceChange.PIN)))
 
 
 def creation(

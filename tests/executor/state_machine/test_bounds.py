@@ -140,7 +140,7 @@ def refused_or_not(reply: Reply) -> str | None:
 
 
 def test_kept_results_of_all_sessions_together_are_limited() -> None:
-    log = log_with(max_kept_bytes=25_000)
+    log = log_with(max_reply_cache_bytes=25_000)
     clients = [log.open() for _ in range(4)]
     register = clients[0].create(Register)
     told = [refused_or_not(client.ask(calling(register, "echo", "y" * 9_000))) for client in clients[:3]]
@@ -153,7 +153,7 @@ def test_kept_results_of_all_sessions_together_are_limited() -> None:
 
 
 def test_closing_a_session_drops_its_kept_results() -> None:
-    log = log_with(max_kept_bytes=10_000)
+    log = log_with(max_reply_cache_bytes=10_000)
     client, other = log.open(), log.open()
     register = client.create(Register)
     other.ask(calling(register, "echo", "z" * 4_000))
@@ -164,12 +164,12 @@ def test_closing_a_session_drops_its_kept_results() -> None:
 
 
 def test_the_size_of_kept_results_survives_a_snapshot() -> None:
-    log = log_with(max_kept_bytes=10_000)
+    log = log_with(max_reply_cache_bytes=10_000)
     client = log.open()
     register = client.create(Register)
     client.ask(calling(register, "echo", "y" * 9_400))
     client.ask(calling(register, "echo", "z" * 900))
-    restored = StateMachine("here", TunedConfig(max_kept_bytes=10_000))
+    restored = StateMachine("here", TunedConfig(max_reply_cache_bytes=10_000))
     restored.restore(bytes(log.machines[0].snapshot()))
     assert restored.take_applied().events_of(SessionsOverQuota) == [SessionsOverQuota((client.session,))]
     log.machines[1] = restored
@@ -197,7 +197,7 @@ def test_replicas_refuse_calls_by_the_batch_not_by_their_own_count() -> None:
 
 
 def test_calls_beyond_the_limit_are_refused_before_they_run_within_one_batch() -> None:
-    log = log_with(max_unacknowledged_bytes=10_000, max_kept_bytes=20_000)
+    log = log_with(max_unacknowledged_bytes=10_000, max_reply_cache_bytes=20_000)
     client, other = log.open(), log.open()
     register = client.create(Register)
     calls = [client.entry(calling(register, "echo", [f"{n}" * 6_000])) for n in range(5)]
@@ -208,7 +208,7 @@ def test_calls_beyond_the_limit_are_refused_before_they_run_within_one_batch() -
 
 
 def test_a_result_beyond_every_limit_is_kept_for_its_caller() -> None:
-    log = log_with(max_frame_bytes=64 << 10, max_unacknowledged_bytes=5_000, max_kept_bytes=20_000)
+    log = log_with(max_frame_bytes=64 << 10, max_unacknowledged_bytes=5_000, max_reply_cache_bytes=20_000)
     client = log.open()
     register = client.create(Register)
     notice = client.ask(calling(register, "echo", "y" * 100_000))
@@ -223,7 +223,7 @@ def test_a_result_beyond_every_limit_is_kept_for_its_caller() -> None:
 
 
 def test_a_slot_of_rc4_drops_results_beyond_the_limits() -> None:
-    log = log_with(max_frame_bytes=64 << 10, max_unacknowledged_bytes=5_000, max_kept_bytes=20_000)
+    log = log_with(max_frame_bytes=64 << 10, max_unacknowledged_bytes=5_000, max_reply_cache_bytes=20_000)
     client = log.open()
     register = client.create(Register)
     entries = tuple(client.entry(calling(register, "echo", "y" * size)) for size in (64 << 10, *[6_000] * 5))

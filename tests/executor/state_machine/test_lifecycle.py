@@ -7,7 +7,7 @@ from typing import Any
 
 from concoord_ray.client.pagination import read_lock_table
 from concoord_ray.objects import Lock
-from concoord_ray.protocol.commands import Construct, Delete, EndSession, ListObjects, ListUses
+from concoord_ray.protocol.commands import Construct, Delete, EndSession, ListLockTable, ListObjects
 from concoord_ray.protocol.reports import decode_lock_table, decode_session_lock_table
 from tests.executor.state_machine.log import Client, Handle, Log, describe, refused, result
 
@@ -28,8 +28,8 @@ def test_a_report_has_the_uses_of_all_sessions_or_of_one(log: Log, client: Clien
     for each in (client, other, other):
         each.call(each.create(Lock), "acquire")
     report: Any = partial(read_lock_table, lambda command: result(log.look(command)))
-    own = report(ListUses(9, other.session), decode_session_lock_table)
-    whole = report(ListUses(9), decode_lock_table)
+    own = report(ListLockTable(9, other.session), decode_session_lock_table)
+    whole = report(ListLockTable(9), decode_lock_table)
     assert [[use.object_id for use in each.used] for each in (whole, own)] == [[1, 2, 3], [2, 3]]
     assert decode_session_lock_table(result(client.ask(EndSession(other.session, 9)))) == own
-    assert refused(log.look(ListUses(9, other.session))) == "ConfigurationError"
+    assert refused(log.look(ListLockTable(9, other.session))) == "ConfigurationError"

@@ -18,7 +18,7 @@ from concoord_ray.on_ray.dispatcher.poison_calls import MAX_CRASHES, MAX_UNPRODU
 from concoord_ray.on_ray.dispatcher.ref_store import RefStore
 from concoord_ray.on_ray.dispatcher.submitter import Submitter
 from concoord_ray.on_ray.ray_private import remote_functions
-from concoord_ray.protocol.outgoing import CallSpec, Order, Orders, RefResult, ResultKind, SentRef
+from concoord_ray.protocol.outgoing import CallSpec, DispatchRequest, DispatchRequests, RefResult, ResultKind, SentRef
 from concoord_ray.runtime.pickling.values.values import encode
 from tests.executor.outgoing.programs import echo, remote
 
@@ -33,7 +33,7 @@ class Rig:
     def run(self, code: bytes, arguments: bytes) -> Any:
         """Submit a call that nobody awaits, and run its function on the arguments that Ray would get."""
         call = CallSpec("task", b"task", arguments, [], [False], is_repeat=False, n_losses=0)
-        self.submitter.execute(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
+        self.submitter.execute(DispatchRequests([DispatchRequest(1, "call", 1, call, {}, None)], {b"task": code}))
         task, args, _, _ = self.backend.submit.call_args.args
         return remote_functions.parts_of(task)[0](*args)
 
@@ -83,7 +83,7 @@ def submit_lost(crashes: CrashCounts, max_retries: int = 1, **losses: int) -> Ri
     rig.backend.crashes = crashes
     code, arguments = pickled_call(echo.options(max_retries=max_retries), 1)
     call = CallSpec("task", b"task", arguments, [], [True], is_repeat=True, **losses)
-    rig.submitter.execute(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
+    rig.submitter.execute(DispatchRequests([DispatchRequest(1, "call", 1, call, {}, None)], {b"task": code}))
     return rig
 
 
@@ -112,5 +112,5 @@ def test_ray_has_taken_up_a_call_before_it_is_cancelled() -> None:
     rig = Rig()
     rig.run(*pickled_call(echo, 1))
     rig.backend.reset_mock()
-    rig.submitter.execute(Orders([Order(1, "call", 2, None, {}, {"force": False})], deleted=[1]))
+    rig.submitter.execute(DispatchRequests([DispatchRequest(1, "call", 2, None, {}, {"force": False})], deleted=[1]))
     assert [name for name, *_ in rig.backend.mock_calls] == ["flush", "cancel", "cancel"]

@@ -240,10 +240,10 @@ class Story:
         self.in_model(lambda model: model.run(model.shop.open, index))
         self.note(self.client.send(calling(self.shop, "open", index)))
 
-    def send_upgrade(self, module: ModuleType, migrate: Any, *, is_trial: bool = False) -> str:
+    def send_upgrade(self, module: ModuleType, migrate: Any, *, is_dry_run: bool = False) -> str:
         """Return the text of the refusal, or "" if there is none."""
         command = upgrading(self.shop, module.Shop, migrate)
-        command = replace(command, constructed=constructed_attributes(module.Shop), is_trial=is_trial)
+        command = replace(command, constructed=constructed_attributes(module.Shop), is_dry_run=is_dry_run)
         (reply,) = self.client.send(command)
         return str(error(reply)) if reply.outcome == Outcome.RAISED else ""
 
@@ -251,7 +251,7 @@ class Story:
         release = self.release.edited(self.draw, self.n_modules)
         module = self.module_of(release)
         migrate = module.restart_sweep if self.draw.random() < 0.3 else None
-        in_trial = self.send_upgrade(module, migrate, is_trial=True)
+        in_trial = self.send_upgrade(module, migrate, is_dry_run=True)
         self.compare()
         refusal = self.send_upgrade(module, migrate)
         assert refusal == in_trial

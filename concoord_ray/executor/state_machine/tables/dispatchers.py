@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from concoord_ray.protocol.callers import JobEnvironment, extra_job_name
 from concoord_ray.protocol.commands import ClaimCalls
-from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
+from concoord_ray.protocol.outgoing import Completions, Grounds, TaskHistory
 
 #: The term of a job that has no dispatcher.
 NO_TERM = 0
@@ -38,11 +38,11 @@ class JobRecord(msgspec.Struct, array_like=True):
     #: Whether an object has become due since the last exchange.
     has_news: bool = False
     #: The undelivered completions for quarantined objects, each with the term in which it arrived.
-    waiting: dict[int, list[tuple[int, CallNews]]] = {}
+    waiting: dict[int, list[tuple[int, Completions]]] = {}
     term: int = NO_TERM
     #: The terms that ended in a clean shutdown, so that their tasks were cancelled, and not lost.
     orderly_terms: list[int] = []
-    #: The dispatcher's ``Attach.site``; its session, or 0; and the seq of its unanswered ``AwaitOrders``, or 0.
+    #: The dispatcher's ``Attach.site``; its session, or 0; and the seq of its unanswered ``AwaitRequests``, or 0.
     site: str = ""
     session: int = 0
     awaiting_seq: int = 0
@@ -77,7 +77,7 @@ class JobRecord(msgspec.Struct, array_like=True):
         """Undo ``make_due``."""
         del self.due[object_id]
 
-    def begin_exchange(self, completions: dict[int, CallNews]) -> None:
+    def begin_exchange(self, completions: dict[int, Completions]) -> None:
         """Queue the dispatcher's completions. New requests need no wake-up until ``end_exchange``, which sends them."""
         self.has_news = True
         for object_id, of_object in completions.items():
@@ -86,7 +86,7 @@ class JobRecord(msgspec.Struct, array_like=True):
             elif of_object.knows_deletion:
                 self.due.pop(object_id, None)
 
-    def take_waiting(self, object_id: int) -> list[tuple[int, CallNews]]:
+    def take_waiting(self, object_id: int) -> list[tuple[int, Completions]]:
         """Remove and return an object's undelivered completions, and make the object due."""
         self.make_due(object_id)
         return self.waiting.pop(object_id)
@@ -96,7 +96,7 @@ class JobRecord(msgspec.Struct, array_like=True):
         self.has_news = False
 
     def set_session(self, session: int, awaiting_seq: int = 0) -> None:
-        """Record the dispatcher's session and its unanswered ``AwaitOrders``."""
+        """Record the dispatcher's session and its unanswered ``AwaitRequests``."""
         self.session = session
         self.awaiting_seq = awaiting_seq
 

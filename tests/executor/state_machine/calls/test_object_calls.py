@@ -22,9 +22,9 @@ from concoord_ray.protocol.commands import (
     DiscardCalls,
     EndSession,
     Entry,
-    Keep,
-    Keeping,
+    ReferenceChange,
     Resume,
+    UpdateReferences,
     encode_message,
 )
 from concoord_ray.protocol.object_sessions import REMEMBERED_SLOTS, session_of
@@ -426,7 +426,7 @@ def test_a_kept_call_keeps_the_objects_among_its_arguments(log: JudgedLog, clien
     unnamed = result(client.ask(creation(Counter))).object_id
     slot = len(log.batches)
     client.call(caller, "ask", Handle(unnamed), "increment")
-    log.decide(Entry(0, 0, (), encode_message(Keep(client.session, Keeping.LETS_GO))))
+    log.decide(Entry(0, 0, (), encode_message(UpdateReferences(client.session, ReferenceChange.REMOVE))))
     log.settle()
     log.replay_with_fault(caller, slot)
     assert client.call(unnamed, "getvalue") == 1

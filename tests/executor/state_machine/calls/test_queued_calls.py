@@ -386,7 +386,7 @@ def test_an_upgrade_to_the_same_class_raises_or_lifts_the_limit(
     client.park(desk, "work", "b")
     client.park(desk, "work", "c")
     command = replace(upgrading(desk, Desk), max_concurrency=limit)
-    client.send(replace(command, is_trial=True))
+    client.send(replace(command, is_dry_run=True))
     assert notes(log, desk) == ["+a"]
     assert result(client.ask(command))[0].version == 1
     assert notes(log, desk) == [f"+{name}" for name in begun]

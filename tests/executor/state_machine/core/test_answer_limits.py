@@ -26,6 +26,6 @@ def test_a_session_is_crowded_above_its_own_limit() -> None:
 
 
 def test_above_the_limit_of_all_sessions_a_modest_one_is_still_served() -> None:
-    greedy = [CONFIG.max_kept_bytes // 100 + 1] * 100
+    greedy = [CONFIG.max_reply_cache_bytes // 100 + 1] * 100
     assert find_crowded(*greedy[:90], 1) == ()
     assert find_crowded(*greedy, 1) == tuple(range(1, 101))

@@ -54,7 +54,7 @@ def test_a_cancelled_acquire_releases_the_lock(log: Log, client: Client, other: 
         (client.session, granted),
         (client.session, client.seq),
     ]
-    assert result(replies[-1]) == CancelResult.GIVEN_BACK
+    assert result(replies[-1]) == CancelResult.RELEASED
     (again,) = log.decide(client.again(granted, calling(lock, "acquire")))
     assert refused(again) == "CallCancelled"
 
@@ -96,7 +96,7 @@ def test_cancel_releases_all_locks_that_a_call_has_taken(waits: bool, log: Log) 
     else:
         client.call(pair, "both")
         granted = client.seq
-    assert result(client.ask(Cancel(granted))) == CancelResult.GIVEN_BACK
+    assert result(client.ask(Cancel(granted))) == CancelResult.RELEASED
     assert result(client.read(pair, "locked")) == (False, False)
     assert grants_kept(log) == 0
 
@@ -139,7 +139,7 @@ def test_cancel_undoes_acquires_and_puts(name: str, client: Client) -> None:
     before = result(client.read(thing, state))
     client.call(thing, method, *arguments)
     assert result(client.read(thing, state)) != before
-    assert result(client.ask(Cancel(client.seq))) == CancelResult.GIVEN_BACK
+    assert result(client.ask(Cancel(client.seq))) == CancelResult.RELEASED
     assert result(client.read(thing, state)) == before
 
 

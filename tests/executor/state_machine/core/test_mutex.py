@@ -129,7 +129,7 @@ def test_a_cancellation_before_the_grant_withdraws_the_call() -> None:
 def test_a_cancellation_after_the_grant_passes_the_mutex_on_unless_the_caller_gets_the_reply() -> None:
     apply = Machine().apply
     assert [apply(session, 1, ACQUIRE) for session in (ADA, BOB)] == [{(ADA, 1): 1}, {}]
-    assert apply(ADA, 2, Cancel(1)) == {(BOB, 1): 2, (ADA, 1): "CallCancelled", (ADA, 2): CancelResult.GIVEN_BACK}
+    assert apply(ADA, 2, Cancel(1)) == {(BOB, 1): 2, (ADA, 1): "CallCancelled", (ADA, 2): CancelResult.RELEASED}
     assert apply(ADA, 1, ACQUIRE) == {(ADA, 1): "CallCancelled"}  # The refusal has replaced the cached token.
     assert apply(BOB, 2, Cancel(1, timed_out=True)) == {(BOB, 2): CancelResult.APPLIED}
     assert apply(BOB, 3, Cancel(1), acked=1) == {(BOB, 3): CancelResult.APPLIED}

@@ -16,9 +16,9 @@ from concoord_ray.protocol.commands import (
     Entry,
     ExpireSession,
     HandleRef,
-    Keep,
-    Keeping,
     Outcome,
+    ReferenceChange,
+    UpdateReferences,
     decode_refusal,
     encode_message,
 )
@@ -184,8 +184,8 @@ def test_a_lock_that_was_taken_through_a_deleted_object_is_still_released(log: L
 # Lifetime of objects without a name.
 
 
-def keep(log: Log, session: int, what: Keeping, *holds: HandleRef, last_session: int = 0) -> None:
-    log.decide(Entry(0, 0, (), encode_message(Keep(session, what, holds, last_session))))
+def keep(log: Log, session: int, what: ReferenceChange, *holds: HandleRef, last_session: int = 0) -> None:
+    log.decide(Entry(0, 0, (), encode_message(UpdateReferences(session, what, holds, last_session))))
 
 
 def unnamed(client: Client) -> int:
@@ -214,7 +214,7 @@ def test_a_new_session_can_take_over_the_objects_of_an_expired_one(log: Log) -> 
     log.decide(Entry(0, 0, (), encode_message(ExpireSession(paused.session, NO_SLOT_AFTER - 1))))
     assert exists(log, counter) == [True]
     again = log.open()
-    keep(log, again.session, Keeping.GOES_ON, last_session=paused.session)
+    keep(log, again.session, ReferenceChange.TRANSFER, last_session=paused.session)
     again.send(CloseSession())
     assert exists(log, counter) == [False]
 
@@ -223,21 +223,21 @@ def test_unnamed_objects_are_deleted_with_their_last_handle(log: Log) -> None:
     creator, other = log.open(), log.open()
     counter = unnamed(creator)
     for number in (1, 2):
-        keep(log, other.session, Keeping.KEEPS, HandleRef(counter, number))
-    keep(log, creator.session, Keeping.LETS_GO, HandleRef(counter))
+        keep(log, other.session, ReferenceChange.ADD, HandleRef(counter, number))
+    keep(log, creator.session, ReferenceChange.REMOVE, HandleRef(counter))
     for _ in range(2):  # The command is sent twice.
-        keep(log, other.session, Keeping.LETS_GO, HandleRef(counter, 1))
+        keep(log, other.session, ReferenceChange.REMOVE, HandleRef(counter, 1))
     assert exists(log, counter) == [True]
-    keep(log, other.session, Keeping.LETS_GO, HandleRef(counter, 2))
+    keep(log, other.session, ReferenceChange.REMOVE, HandleRef(counter, 2))
     assert exists(log, counter) == [False]
 
 
 def test_objects_under_way_to_another_process_survive_the_end_of_their_giver(log: Log) -> None:
     giver, receiver = log.open(), log.open()
     given, received = unnamed(giver), unnamed(giver)
-    keep(log, giver.session, Keeping.GIVES, HandleRef(given), HandleRef(received))
-    keep(log, receiver.session, Keeping.KEEPS, HandleRef(received, 1))
-    keep(log, giver.session, Keeping.LETS_GO, HandleRef(received))
+    keep(log, giver.session, ReferenceChange.ADD_IN_TRANSIT, HandleRef(given), HandleRef(received))
+    keep(log, receiver.session, ReferenceChange.ADD, HandleRef(received, 1))
+    keep(log, giver.session, ReferenceChange.REMOVE, HandleRef(received))
     giver.send(CloseSession())
     assert exists(log, given, received) == [True, True]
     receiver.send(CloseSession())
@@ -248,9 +248,9 @@ def test_objects_under_way_to_another_process_survive_the_end_of_their_giver(log
 def test_objects_kept_for_good_are_not_deleted_with_their_handles(log: Log) -> None:
     creator = log.open()
     counter = unnamed(creator)
-    keep(log, creator.session, Keeping.FOR_GOOD, HandleRef(counter))
-    keep(log, creator.session, Keeping.KEEPS, HandleRef(counter, 1))
-    keep(log, creator.session, Keeping.LETS_GO)
+    keep(log, creator.session, ReferenceChange.PIN, HandleRef(counter))
+    keep(log, creator.session, ReferenceChange.ADD, HandleRef(counter, 1))
+    keep(log, creator.session, ReferenceChange.REMOVE)
     assert exists(log, counter) == [True]
 
 
@@ -259,5 +259,7 @@ def test_calls_that_wait_in_an_object_fail_when_its_last_handle_goes(log: Log) -
     lock = result(creator.ask(creation(Lock))).object_id
     creator.call(lock, "acquire")
     waiting = other.park(lock, "acquire")
-    replies = log.decide(Entry(0, 0, (), encode_message(Keep(creator.session, Keeping.LETS_GO, (HandleRef(lock),)))))
+    replies = log.decide(
+        Entry(0, 0, (), encode_message(UpdateReferences(creator.session, ReferenceChange.REMOVE, (HandleRef(lock),))))
+    )
     assert [refused(each) for each in replies if each.seq == waiting] == ["NoSuchObject"]

@@ -17,7 +17,7 @@ from concoord_ray.protocol.commands import (
     DescribeObject,
     EndSession,
     Entry,
-    ListUses,
+    ListLockTable,
     ListWaits,
     encode_message,
 )
@@ -66,9 +66,9 @@ def ask(log: Log, command: Command) -> Any:
 
 def uses(log: Log, limit: int = 10) -> Uses:
     """Return the report, which must be the same if each page has one object, but for the order of equals."""
-    whole = read_lock_table(partial(ask, log), ListUses(limit), decode_lock_table)
+    whole = read_lock_table(partial(ask, log), ListLockTable(limit), decode_lock_table)
     with patch("concoord_ray.executor.state_machine.inspection.holders_and_waiters._MAX_OBJECTS", 1):
-        paged = read_lock_table(partial(ask, log), ListUses(limit), decode_lock_table)
+        paged = read_lock_table(partial(ask, log), ListLockTable(limit), decode_lock_table)
     assert (paged.n_used, [each.n_waiting for each in paged.used]) == (
         whole.n_used,
         [each.n_waiting for each in whole.used],
@@ -206,7 +206,7 @@ def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
     next_one.park(lock, "acquire")
     next_one.park(lock, "acquire")
 
-    seen = read_lock_table(partial(ask, log), ListUses(10, stuck.session), decode_session_lock_table)
+    seen = read_lock_table(partial(ask, log), ListLockTable(10, stuck.session), decode_session_lock_table)
     assert (held := end(operator, stuck.session)) == seen
     assert (held.process, held.n_waiting, held.n_used) == ("a test", 1, 2)
     assert [(each.name, each.n_holders, each.n_waiting) for each in held.used] == [("ledger", 1, 0), ("other", 0, 1)]
@@ -217,8 +217,8 @@ def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
     assert refused(stuck.ask(calling(lock, "release"))) == "SessionExpired"
 
 
-@pytest.mark.parametrize("command", [EndSession(77, 10), ListUses(10, 77)])
-def test_unknown_sessions_are_refused(log: Log, command: EndSession | ListUses, client: Client) -> None:
+@pytest.mark.parametrize("command", [EndSession(77, 10), ListLockTable(10, 77)])
+def test_unknown_sessions_are_refused(log: Log, command: EndSession | ListLockTable, client: Client) -> None:
     assert refused((client.ask if isinstance(command, EndSession) else log.look)(command)) == "ConfigurationError"
 
 

@@ -101,7 +101,7 @@ def test_a_restore_a_resume_and_the_end_of_a_session_are_one_line_each() -> None
     for machine in log.machines:
         machine._quarantines.suspend(machine.objects[counter], FaultRecord((counter,), "it", "crashed"), None)
     restore = copy.export_for_restore(copy.objects[counter].info, "b", "here")
-    for command in (restore, Resume(2), Resume(1), Delete(1, is_trial=True), EndSession(other.session, 1)):
+    for command in (restore, Resume(2), Resume(1), Delete(1, is_dry_run=True), EndSession(other.session, 1)):
         result(client.ask(command))
         actions += [event.text.partition(", by ")[0] for event in log.applied.events_of(Audited)]
     assert actions == ["restore of 'b'", "resume of Counter, object 1 called 'a'", "kill_session of session 2 (a test)"]

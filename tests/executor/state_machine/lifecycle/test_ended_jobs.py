@@ -21,8 +21,8 @@ from concoord_ray.protocol.commands import (
     Entry,
     ExpireSession,
     HandleRef,
-    Keep,
-    Keeping,
+    ReferenceChange,
+    UpdateReferences,
     encode_message,
 )
 from tests.executor.state_machine.log import Client, Log, calling, creation, result
@@ -46,8 +46,8 @@ def create(client: Client, job: str = JOB, **fields: Any) -> int:
     return int(result(client.ask(replace(creation(Counter), creator=Creator(job), **fields))).object_id)
 
 
-def keep(client: Client, what: Keeping, object_id: int, job: str = JOB) -> None:
-    decide(client.log, Keep(client.session, what, (HandleRef(object_id),), job=job))
+def keep(client: Client, what: ReferenceChange, object_id: int, job: str = JOB) -> None:
+    decide(client.log, UpdateReferences(client.session, what, (HandleRef(object_id),), job=job))
 
 
 def left_after(log: Log, *ended: str) -> list[int]:
@@ -58,8 +58,8 @@ def left_after(log: Log, *ended: str) -> list[int]:
 
 
 @pytest.mark.parametrize("seen_slot", [DIED, WAS_SILENT])
-@pytest.mark.parametrize("what", [Keeping.GIVES, Keeping.FOR_GOOD])
-def test_an_object_that_was_passed_on_ends_with_its_job(log: Log, what: Keeping, seen_slot: int) -> None:
+@pytest.mark.parametrize("what", [ReferenceChange.ADD_IN_TRANSIT, ReferenceChange.PIN])
+def test_an_object_that_was_passed_on_ends_with_its_job(log: Log, what: ReferenceChange, seen_slot: int) -> None:
     driver = log.open()
     keep(driver, what, counter := create(driver))
     decide(log, ExpireSession(driver.session, seen_slot))
@@ -71,7 +71,7 @@ def test_an_object_that_was_passed_on_ends_with_its_job(log: Log, what: Keeping,
 def test_the_references_of_a_silent_process_go_with_its_job_also_from_a_later_session(log: Log) -> None:
     first, second = log.open(), log.open()
     counter = create(first)
-    decide(log, Keep(second.session, Keeping.GOES_ON, last_session=first.session))
+    decide(log, UpdateReferences(second.session, ReferenceChange.TRANSFER, last_session=first.session))
     decide(log, ExpireSession(second.session, WAS_SILENT))
     assert (left_after(log), left_after(log, JOB)) == ([counter], [])
 
@@ -79,11 +79,11 @@ def test_the_references_of_a_silent_process_go_with_its_job_also_from_a_later_se
 def test_an_object_outlives_its_job_while_anything_else_can_reach_it(log: Log) -> None:
     driver, other, old = log.open(), log.open(), log.open()
     with_other, with_old, in_file, named = (create(driver, name=name) for name in (None, None, None, "hits"))
-    keep(other, Keeping.KEEPS, with_other, OTHER_JOB)
-    keep(old, Keeping.GIVES, with_old, "")  # It names no job.
+    keep(other, ReferenceChange.ADD, with_other, OTHER_JOB)
+    keep(old, ReferenceChange.ADD_IN_TRANSIT, with_old, "")  # It names no job.
     for each in (with_other, with_old, in_file):
-        keep(driver, Keeping.FOR_GOOD, each)
-    keep(driver, Keeping.FOR_GOOD, in_file, "")
+        keep(driver, ReferenceChange.PIN, each)
+    keep(driver, ReferenceChange.PIN, in_file, "")
     for client in (driver, old):
         client.send(CloseSession())
     assert left_after(log, JOB) == [with_other, with_old, in_file, named]
@@ -94,7 +94,7 @@ def test_an_object_outlives_its_job_while_anything_else_can_reach_it(log: Log) -
 def test_no_job_takes_an_object_along_after_a_recovery(log: Log, ensemble: str, left: int) -> None:
     """The lost end of the log may have said that somebody else has a handle."""
     driver = log.open()
-    keep(driver, Keeping.FOR_GOOD, create(driver))
+    keep(driver, ReferenceChange.PIN, create(driver))
     moved = StateMachine(ensemble)
     moved.restore(log.machines[0].moved_to(ensemble))
     assert len(moved.state.refcounts.end_jobs(JOB.__eq__)) == 1 - left
@@ -108,7 +108,7 @@ def test_a_name_that_is_not_detached_ends_with_its_process_and_not_with_a_sessio
     guest.send(CloseSession())
     decide(log, ExpireSession(paused.session, WAS_SILENT))
     woken = log.open()
-    decide(log, Keep(woken.session, Keeping.GOES_ON, last_session=paused.session))
+    decide(log, UpdateReferences(woken.session, ReferenceChange.TRANSFER, last_session=paused.session))
     assert left_after(log, f"{JOB}/guest") == [seen]
     if end == "exits":
         woken.send(CloseSession())

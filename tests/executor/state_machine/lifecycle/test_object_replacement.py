@@ -16,7 +16,7 @@ from concoord_ray.objects import Condition, Counter, Lock, Map, Queue, RWLock, S
 from concoord_ray.protocol.applied import Audited
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import BlockId
-from concoord_ray.protocol.commands import CallKey, CloseSession, Delete, Reinstate, Resume
+from concoord_ray.protocol.commands import CallKey, CloseSession, Delete, RestoreObject, Resume
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.families.test_families import family, of_key
@@ -25,7 +25,7 @@ from tests.executor.state_machine.log import Client, Handle, Log, calling, descr
 from tests.executor.state_machine.quarantine.test_quarantine import JudgedLog
 
 
-def saved(log: Log, name: str, to: str = "") -> Reinstate:
+def saved(log: Log, name: str, to: str = "") -> RestoreObject:
     """Return the command that puts an object back as it is now."""
     earlier = StateMachine("here")
     earlier.restore(log.machines[0].snapshot(), load=False)
@@ -36,7 +36,7 @@ def saved(log: Log, name: str, to: str = "") -> Reinstate:
     return command
 
 
-def put_back(client: Client, command: Reinstate) -> list[Any]:
+def put_back(client: Client, command: RestoreObject) -> list[Any]:
     """Restore in place, and return the replies to other calls. One machine restarts before and afterwards."""
     restart(client.log)
     replies = client.send(command)

@@ -14,7 +14,7 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Event, Lock, Map
 from concoord_ray.protocol.applied import EndedUnfinished, OutlivedJob
 from concoord_ray.protocol.callers import Creator, driver_of
-from concoord_ray.protocol.commands import CloseSession, Delete, DescribeOutgoing, Ended, ExpireSession, Keeping
+from concoord_ray.protocol.commands import CloseSession, Delete, DescribeOutgoing, Ended, ExpireSession, ReferenceChange
 from concoord_ray.protocol.outgoing import OutgoingSummary
 from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.lifecycle.test_ended_jobs import (
@@ -167,9 +167,9 @@ def test_workers_that_have_each_others_handles_end_unless_one_is_kept(log: Log, 
         driver.park(boss := make(driver, Worker), "loop", Handle(store), Handle(workers[0]))
         driver.ask(Delete(boss))
     elif keeper == "another job":
-        keep(log.open(), Keeping.KEEPS, workers[0], OTHER_JOB)
+        keep(log.open(), ReferenceChange.ADD, workers[0], OTHER_JOB)
     elif keeper == "detached":
-        keep(driver, Keeping.FOR_GOOD, workers[0], "")
+        keep(driver, ReferenceChange.PIN, workers[0], "")
     driver.send(CloseSession())
     left = [each for each in left_after(log, JOB) if each in workers]
     assert left == ([] if keeper in ("nobody", "a deleted object") else workers)
@@ -197,7 +197,7 @@ def test_while_its_job_lasts_a_worker_goes_on_and_the_status_names_it(log: Log, 
     worker = start_worker(driver, store)
     log.pass_time(3600)
     assert notes(3600) == ()
-    keep(driver, Keeping.LETS_GO, worker)
+    keep(driver, ReferenceChange.REMOVE, worker)
     assert notes(50) == ()
     log.pass_time(50)
     (note,) = notes(11)
@@ -217,7 +217,7 @@ def test_the_status_names_what_another_cluster_has_left(log: Log, store: int, en
 
     driver = log.open()
     counter, worker = create(driver), start_worker(driver, store)
-    keep(driver, Keeping.FOR_GOOD, create(driver), "")
+    keep(driver, ReferenceChange.PIN, create(driver), "")
     log.open().create(Map, {"kept": Handle(create(driver))}, name="counters")
     assert left_for("green") == "", "the driver may be a guest"
     decide(log, ExpireSession(driver.session, WAS_SILENT))
@@ -258,7 +258,7 @@ def test_the_log_and_the_status_name_a_worker_that_outlives_its_job(log: Log, st
     driver = log.open()
     worker, wanted, idle = (make(driver, Payment, Handle(store), each) for each in (how, how, ""))
     log.open().create(Map, {each: Handle(each) for each in (worker, wanted, idle)}, name="seen")
-    keep(log.open(), Keeping.KEEPS, wanted, OTHER_JOB)
+    keep(log.open(), ReferenceChange.ADD, wanted, OTHER_JOB)
     driver.send(CloseSession())
     assert notes() == ()
     assert {worker, wanted, idle} < set(left_after(log, ended))
@@ -281,7 +281,7 @@ def pass_through(driver: Client, table: int, count: int) -> list[int]:
     object_ids = [create(driver) for _ in range(count)]
     for object_id in object_ids:
         driver.call(table, "__setitem__", "key", Handle(object_id))
-        keep(driver, Keeping.LETS_GO, object_id)
+        keep(driver, ReferenceChange.REMOVE, object_id)
     return object_ids
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Lock, Map
-from concoord_ray.protocol.commands import CloseSession, Delete, Reinstate, Resume
+from concoord_ray.protocol.commands import CloseSession, Delete, RestoreObject, Resume
 from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.log import Client, Handle, Log, calling, refused, result
 
@@ -30,7 +30,7 @@ class Louder(Alarmed):
         return 10 * self.rings
 
 
-def copy_of(log: Log, name: str) -> Reinstate:
+def copy_of(log: Log, name: str) -> RestoreObject:
     """Return the command that adds an object, as it is now, under the name "copy"."""
     earlier = StateMachine("here")
     earlier.restore(log.machines[0].snapshot(), load=False)
@@ -39,7 +39,7 @@ def copy_of(log: Log, name: str) -> Reinstate:
     return earlier.export_for_restore(info, "copy", "here")
 
 
-def reinstated(client: Client, command: Reinstate, *, resumes: bool = True) -> Any:
+def reinstated(client: Client, command: RestoreObject, *, resumes: bool = True) -> Any:
     """Add an object, and return its id. One of the two machines restarts from a snapshot before each step."""
     object_id = result(client.ask(command)).object_id
     restart(client.log)
@@ -111,4 +111,4 @@ def test_the_timer_of_a_deleted_object_rings_in_its_copy(client: Client, is_upgr
 
 
 def test_bytes_that_are_no_group_are_refused(client: Client) -> None:
-    assert refused(client.ask(Reinstate("copy", 1, b"junk"))) == "ProtocolViolation"
+    assert refused(client.ask(RestoreObject("copy", 1, b"junk"))) == "ProtocolViolation"

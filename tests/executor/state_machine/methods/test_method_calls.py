@@ -255,8 +255,8 @@ def test_method_flags_tell_the_kinds_of_methods_also_without_decorators() -> Non
     assert method_flags(Register)["append"] == MethodFlag.PLAIN
     assert method_flags(Blocker)["take_permit"] == MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
     assert method_flags(Blocker)["pretend"] == MethodFlag.PARKS
-    assert method_flags(Blocker)["acquire"] == MethodFlag.TAKES_COMMAND | MethodFlag.PARKS | MethodFlag.TAKES
-    assert method_flags(Blocker)["release"] == MethodFlag.GIVES_BACK
+    assert method_flags(Blocker)["acquire"] == MethodFlag.TAKES_COMMAND | MethodFlag.PARKS | MethodFlag.ACQUIRES
+    assert method_flags(Blocker)["release"] == MethodFlag.RELEASES
     assert not any(name.startswith("_") for name in method_flags(Register))
 
 

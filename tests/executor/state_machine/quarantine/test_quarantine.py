@@ -349,7 +349,7 @@ def test_a_trial_replays_the_kept_calls_on_a_copy(log: JudgedLog, client: Client
     bad, slot = client.create(Worker), len(log.batches)
     client.call(bad, "add", 1)
     log.replay_with_fault(bad, slot)
-    assert result(client.ask(replace(upgrading(bad, Fixed, force=True), is_trial=True)))[0].version == 1
+    assert result(client.ask(replace(upgrading(bad, Fixed, force=True), is_dry_run=True)))[0].version == 1
     assert log.quarantined() == {bad}
     client.ask(Resume(bad))
     assert client.call(bad, "add", 1) == 2

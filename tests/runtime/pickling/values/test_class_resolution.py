@@ -12,7 +12,7 @@ from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExec
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import FIRST_SEARCH
 from concoord_ray.objects import AtomicReference, Condition, Counter, Lock, Map, Queue, Set
-from concoord_ray.protocol.commands import Acknowledge, Delete, Entry, Keep, Keeping, encode_message
+from concoord_ray.protocol.commands import Acknowledge, Delete, Entry, ReferenceChange, UpdateReferences, encode_message
 from concoord_ray.runtime.pickling.class_versions import sent_by_value
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.values import caller_classes
@@ -215,7 +215,7 @@ def nameless(client: Client, cls: type, *args: Any) -> int:
 
 
 def drop_handles(client: Client) -> None:
-    client.log.decide(Entry(0, 0, (), encode_message(Keep(client.session, Keeping.LETS_GO))))
+    client.log.decide(Entry(0, 0, (), encode_message(UpdateReferences(client.session, ReferenceChange.REMOVE))))
 
 
 def stored(client: Client, table: int, key: Any) -> int:
