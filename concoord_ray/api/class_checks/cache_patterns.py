@@ -1,7 +1,7 @@
-"""Recognize a memo and a lazy initialization among a function's operations.
+"""Recognize a memo, a lazy initialization and a set of warnings that were shown, among a function's operations.
 
-Both change a shared variable, but sharing or losing it changes no answer. The patterns are generous: a change that only
-resembles them is still in every snapshot, and the executor warns of it (``user_code.shared_values``).
+Each changes a shared variable, but sharing or losing it changes no answer. The patterns are generous: a change that
+only resembles one is still in every snapshot, and the executor warns of it (``user_code.shared_values``).
 """
 
 from __future__ import annotations
@@ -24,19 +24,43 @@ from concoord_ray.api.class_checks.mutations import changed_value
 _ASSIGNMENTS = Action.SET_VARIABLE, Action.SET_ATTRIBUTE
 #: The methods with which a bounded memo makes room.
 _EVICTING = frozenset({"clear", "pop", "popitem", "move_to_end"})
+_WARNING = frozenset({"warn", "warning", "warn_explicit", "error"})
+#: The functions that only help to word a warning.
+_WORDING = frozenset({"format", "getLogger", "join", "len", "repr", "sorted", "str", "type"})
 
 
 def maintains_cache(change: Operation, operations: Sequence[Operation]) -> bool:
-    """Return whether ``change``, one of a function's ``operations``, belongs to a memo or a lazy initialization."""
+    """Return whether ``change``, one of a function's ``operations``, belongs to one of the patterns."""
     if _is_eviction(change):
         variable = changed_value(change)
         return any(changed_value(each) == variable and _fills_memo(each, operations) for each in operations)
-    if _fills_memo(change, operations):
+    if _fills_memo(change, operations) or _records_warning(change, operations):
         return True
     # One test may guard several variables, as in ``if MODEL is None: MODEL = load(); TOKENIZER = load()``.
     return _initializes(change, operations) and any(
         _initializes(each, operations) and _is_guarded(each, operations) for each in operations
     )
+
+
+def resets_cache(change: Operation, fill: Operation) -> bool:
+    """Return whether ``change`` only drops what ``fill``, a change of a cache in the same variable, restores."""
+    if change.action in _ASSIGNMENTS:
+        return change.arguments in ((Value(Root.CONSTANT, None),), (Value(Root.EMPTY),))
+    is_by_key = fill.action is Action.SET_ITEM or fill.target.name == "setdefault"
+    return _is_eviction(change) and (is_by_key or change.target.name == "clear")
+
+
+def _records_warning(change: Operation, operations: Sequence[Operation]) -> bool:
+    """Return whether a function does nothing but warn, and add the key, if a container lacks that key."""
+    is_adding = change.action is Action.SET_ITEM or change.target.name in ("add", "append")
+    tested = (each.target for each in operations if each.action is Action.TEST and each.arguments)
+    if not (change.detour and is_adding and changed_value(change) in tested):
+        return False
+    others = [each for each in operations if each.detour == change.detour and each != change]
+    names = {
+        each.target.name if each.action is Action.CALL else "" for each in others if each.action is not Action.GET_ITEM
+    }
+    return not names.isdisjoint(_WARNING) and names <= _WARNING | _WORDING
 
 
 def _is_eviction(change: Operation) -> bool:
@@ -52,15 +76,14 @@ def _fills_memo(store: Operation, operations: Sequence[Operation]) -> bool:
     if variable is None or not (is_default or store.action is Action.SET_ITEM) or len(store.arguments) != 2:
         return False
     key, value = store.arguments
-    is_computed = value == COMPREHENSION or value.root in (Root.COMPUTED, Root.UNKNOWN) or value.name in CALLS
-    if not is_computed or _is_made_from(value, variable):
+    if not _is_computed(value) or _is_made_from(value, variable):
         return False
     items = variable.then(ITEM), variable.then("get").then(CALL), variable.then("setdefault").then(CALL)
     changed = filter(None, map(changed_value, operations))
     if any(_is_made_from(each, item) for each in changed for item in items):
         return False
-    uses = {(each.action, each.target) for each in operations}
-    is_read = not uses.isdisjoint({(Action.GET_ITEM, variable), (Action.CALL, variable.then("get"))})
+    uses = [(each.action, each.target) for each in operations]  # No set: a slice has no hash before Python 3.12.
+    is_read = (Action.GET_ITEM, variable) in uses or (Action.CALL, variable.then("get")) in uses
     results = [each.target for each in operations if each.action is Action.RETURN]
     is_returned = any(each in (value, Value(Root.UNKNOWN)) or _is_made_from(each, variable) for each in results)
     if is_default:
@@ -68,6 +91,13 @@ def _fills_memo(store: Operation, operations: Sequence[Operation]) -> bool:
     is_blank = value.name == BARE_CALL and not value.parent.steps  # Such as ``Account()``.
     is_used = is_returned or (is_read and (key.root is Root.CONSTANT or not is_blank))
     return is_used and (is_read or (Action.TEST, variable) in uses)
+
+
+def _is_computed(value: Value) -> bool:
+    """Return whether a value is a result, or a tuple with one. Any other display is likely to be changed later."""
+    if value == COMPREHENSION or value.root in (Root.COMPUTED, Root.UNKNOWN) or value.name in CALLS:
+        return True
+    return any(map(_is_computed, value.operands))
 
 
 def _initializes(change: Operation, operations: Sequence[Operation]) -> bool:
@@ -107,6 +137,6 @@ def _is_fixed(value: Value, operations: Sequence[Operation]) -> bool:
 
 
 def _is_made_from(value: Value, variable: Value) -> bool:
-    if value.root is Root.COMPUTED:
-        return any(_is_made_from(operand, variable) for operand in value.origin)
+    if value.operands:
+        return any(_is_made_from(operand, variable) for operand in value.operands)
     return value._replace(steps=value.steps[: len(variable.steps)]) == variable

@@ -13,6 +13,7 @@ import functools
 import inspect
 import sys
 from enum import Enum, auto
+from itertools import permutations
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -24,6 +25,8 @@ CALLS = BARE_CALL, CALL
 
 #: These instructions never continue with the next one.
 _ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
+_JUMPS = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
+_PADDING = ("NOP", "NOT_TAKEN", "EXTENDED_ARG")
 #: These leave no result on the stack.
 _WITHOUT_RESULT = (
     *("POP_", "JUMP", "STORE_", "DELETE_", "END_FOR", "SETUP_FINALLY", "NOP", "NOT_TAKEN", "RESUME", "EXTENDED_ARG"),
@@ -57,7 +60,7 @@ class Value(NamedTuple):
     """An expression, such as ``self.rows[i].pop``."""
 
     root: Root
-    #: The variable's name, the constant, or the operands of a ``COMPUTED`` value.
+    #: The variable's name, the constant, or the operands of a ``COMPUTED`` value or of a tuple.
     origin: Any = None
     #: Attribute names, ``ITEM`` and ``CALLS``.
     steps: tuple[str, ...] = ()
@@ -66,6 +69,11 @@ class Value(NamedTuple):
     def name(self) -> str:
         """The last step, or else the variable's name."""
         return self.steps[-1] if self.steps else self.origin if type(self.origin) is str else ""
+
+    @property
+    def operands(self) -> tuple[Value, ...]:
+        """The values from which an operator or a tuple display has made the beginning of the expression."""
+        return self.origin if self.root in (Root.COMPUTED, Root.CONTAINER) and type(self.origin) is tuple else ()
 
     @property
     def parent(self) -> Value:
@@ -111,6 +119,8 @@ class Operation(NamedTuple):
     arguments: tuple[Value, ...] = ()
     #: For a call: the names of the last arguments. None if it unpacks ``*args`` or ``**kwargs``.
     keywords: tuple[str, ...] | None = ()
+    #: If it is in the body of an ``if`` that has no ``else``, no branches and no result: that body's offset. Else 0.
+    detour: int = 0
 
 
 @functools.lru_cache(maxsize=4096)
@@ -142,6 +152,39 @@ def _join_states(first: _State, second: _State) -> _State:
     return _State(stack, second.variables | both)
 
 
+def _find_detours(steps: list[dis.Instruction]) -> dict[int, int]:
+    """Return ``Operation.detour`` by offset: the straight code that leads to where a condition would have jumped."""
+    index_of = {step.offset: index for index, step in enumerate(steps)}
+
+    def destination(index: int) -> int:
+        """Skip jumps and padding. Every ``return None`` counts as the end of the code."""
+        for _ in steps:  # An empty loop may jump to itself.
+            step = steps[index]
+            if step.opname in _PADDING:
+                index += 1
+            elif step.opname in _JUMPS:
+                index = index_of[step.argval]
+            else:
+                break
+        is_returned = step.opname == "LOAD_CONST" and steps[index + 1].opname == "RETURN_VALUE"
+        return len(steps) if (is_returned or step.opname == "RETURN_CONST") and step.argval is None else index
+
+    detours = {}
+    for index, step in enumerate(steps):
+        if step.opname.startswith("POP_JUMP"):
+            for start, other in permutations((destination(index + 1), destination(index_of[step.argval]))):
+                end = start
+                while end < len(steps) and destination(end) != other and not _may_leave(steps[end]):
+                    end += 1
+                if end < len(steps) and destination(end) == other:
+                    detours |= {each.offset: steps[start].offset for each in steps[start:end]}
+    return detours
+
+
+def _may_leave(step: dis.Instruction) -> bool:
+    return step.opcode in dis.hasjrel or step.opcode in dis.hasjabs or step.opname.startswith(_ENDS)
+
+
 class _Interpreter:
     """Reads the instructions of one code object in order."""
 
@@ -154,6 +197,7 @@ class _Interpreter:
         #: The join of all values of each variable, for exception handlers and nested functions.
         self._any_time = dict(variables)
         self._line = code.co_firstlineno
+        self._detour = 0
         #: The keywords of the next call, in Python 3.11 and 3.12.
         self._keywords: tuple[str, ...] = ()
         self._operations: list[Operation] = []
@@ -163,7 +207,10 @@ class _Interpreter:
         lines = dict(dis.findlinestarts(self._code))
         jumps: dict[int, _State] = {}  # By offset, the state in which earlier instructions jump there.
         has_ended = False
-        for step in dis.get_instructions(self._code):
+        steps = list(dis.get_instructions(self._code))
+        detours = _find_detours(steps)
+        for step in steps:
+            self._detour = detours.get(step.offset, 0)
             self._line = lines.get(step.offset) or self._line
             jumped = jumps.pop(step.offset, None)
             if has_ended:
@@ -209,7 +256,7 @@ class _Interpreter:
         keywords = arguments.pop().origin if op.endswith("_KW") else self._keywords
         self._keywords = ()
         is_unpacking = op.endswith("_EX")
-        operation = Operation(Action.CALL, callee, self._line, tuple(arguments), keywords)
+        operation = Operation(Action.CALL, callee, self._line, tuple(arguments), keywords, self._detour)
         self._operations.append(operation._replace(arguments=(), keywords=None) if is_unpacking else operation)
         is_comprehension = type(callee.origin) is CodeType and callee.origin.co_name in _COMPREHENSIONS
         self._stack.append(COMPREHENSION if is_comprehension else callee.then(CALL if arguments else BARE_CALL))
@@ -273,6 +320,8 @@ class _Interpreter:
             left, right = self._pop(2)
             self._record(Action.TEST, *((left,) if op == "IS_OP" else (right, left)))
             self._stack.append(UNKNOWN)
+        elif op == "BUILD_TUPLE" and step.arg:
+            self._stack.append(Value(Root.CONTAINER, tuple(self._pop(step.arg))))
         elif op in _DISPLAYS:
             self._stack.append(_CONTAINER if self._pop(1 - effect) else Value(Root.EMPTY))
         elif op in _FILLING:
@@ -340,4 +389,4 @@ class _Interpreter:
         return [self._stack.pop() if self._stack else UNKNOWN for _ in range(count)][::-1]
 
     def _record(self, action: Action, target: Value, *arguments: Value) -> None:
-        self._operations.append(Operation(action, target, self._line, arguments))
+        self._operations.append(Operation(action, target, self._line, arguments, detour=self._detour))

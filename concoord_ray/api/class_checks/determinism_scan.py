@@ -148,6 +148,8 @@ class _ClassScan:
         self._seen: set[CodeType] = set()
         #: The functions that were read, each with the method that has reached it.
         self._frames: list[tuple[str, AbstractFrame]] = []
+        #: Those of the frames that callers enter directly.
+        self._entries: set[AbstractFrame] = set()
 
     def read_method(self, name: str) -> None:
         """Check one method of the class."""
@@ -156,7 +158,10 @@ class _ClassScan:
         try:
             member = find_definition(cls.__mro__, name)[1]
             for callee in bind(member, OwnInstance(cls, cls.__mro__), cls):  # A caller may omit any default.
-                self._frames.append((self._method, frame_of(callee, keywords={})))
+                frame = frame_of(callee, keywords={})
+                self._frames.append((self._method, frame))
+                if not name.startswith("_") or name.endswith("__"):
+                    self._entries.add(frame)
             self.read(member, cls)
         except Exception:  # Skip unusual code, and the bytecode of future versions of Python.
             logger.debug("%s could not be read", self._method, exc_info=True)
@@ -200,12 +205,12 @@ class _ClassScan:
         search = SharedStateSearch(self.cls, self._is_users, (frame.function for _, frame in self._frames))
         for method, frame in self._frames:
             try:
-                changes = list(search.changes_in(frame))
+                search.search(frame)
             except Exception:  # As in ``read_method``.
                 logger.debug("%s could not be read", method, exc_info=True)
-                continue
-            for function, line, description in changes:
-                yield Finding(method, function.__code__.co_filename, line, description, SHARED_STATE)
+        for method, frame in self._frames:
+            for function, operation, description in search.changes_in(frame, is_entry=frame in self._entries):
+                yield Finding(method, function.__code__.co_filename, operation.line, description, SHARED_STATE)
 
     def has_read(self, member: Any) -> bool:
         """Return whether the scan has reached a member of the class."""

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from concoord_ray.api.class_checks.cache_patterns import maintains_cache
+from concoord_ray.api.class_checks.cache_patterns import maintains_cache, resets_cache
 from concoord_ray.api.class_checks.data_flow import Action, Operation, Root
+from concoord_ray.api.class_checks.inlining import inline_helpers
 from concoord_ray.api.class_checks.mutations import changed_value
 from concoord_ray.api.class_checks.references import CONTAINERS, AbstractFrame, Resolver, SharedVariable
 
@@ -24,7 +25,7 @@ class SharedChange(NamedTuple):
     """A line that changes a shared variable."""
 
     function: FunctionType
-    line: int
+    operation: Operation
     #: Such as "the global CARTS".
     description: str
 
@@ -36,19 +37,41 @@ class SharedStateSearch:
         """``is_users`` tests a function, a class or a module. ``functions`` are all that the class is known to use."""
         self._is_users = is_users
         self._resolver = Resolver(cls, is_users, functions, trusts_items=True)
-        self._seen: set[object] = set()
+        #: By the key of each frame that was searched: the changes in it and below it that maintain no cache there.
+        self._suspects: dict[object, list[SharedChange]] = {}
+        #: The changes that maintain a cache in some frame.
+        self._fills: list[SharedChange] = []
 
-    def changes_in(self, frame: AbstractFrame) -> Iterator[SharedChange]:
-        """Yield the changes that a frame makes, unless it was searched before."""
-        if frame.key in self._seen or len(self._seen) >= _MAX_FRAMES or not self._is_users(frame.function):
-            return
-        self._seen.add(frame.key)
+    def search(self, frame: AbstractFrame) -> list[SharedChange]:
+        """Search a frame and those that it calls, and return the changes that maintain no cache within them."""
+        if frame.key in self._suspects or len(self._suspects) >= _MAX_FRAMES or not self._is_users(frame.function):
+            return self._suspects.get(frame.key, [])
+        suspects = self._suspects[frame.key] = []  # This ends a recursion.
+        changes = []
         for operation in frame.operations:
-            description = self._changed_variable(operation, frame)
-            if description and not maintains_cache(operation, frame.operations):
-                yield SharedChange(frame.function, operation.line, description)
+            if description := self._changed_variable(operation, frame):
+                change = SharedChange(frame.function, operation, description)
+                (self._fills if maintains_cache(operation, frame.operations) else changes).append(change)
             if operation.action is Action.CALL and (called := self._resolver.called_frame(operation, frame)):
-                yield from self.changes_in(called)
+                changes += (change for change in self.search(called) if change not in changes)
+        inlined = inline_helpers(frame, self._resolver, self._is_users) if changes else []
+        operations = [each.operation for each in inlined]
+        for change in changes:
+            uses = [each.operation for each in inlined if (each.function, each.original) == change[:2]]
+            is_fill = uses and all(maintains_cache(use, operations) for use in uses)
+            (self._fills if is_fill else suspects).append(change)
+        return suspects
+
+    def changes_in(self, frame: AbstractFrame, *, is_entry: bool) -> Iterator[SharedChange]:
+        """Yield a frame's harmful changes. Call ``search`` for all frames first, since caches span functions.
+
+        ``is_entry`` says that callers can call the function itself. Any other may be a part of its caller's cache.
+        """
+        for change in self._suspects.get(frame.key, ()):
+            fills = [fill for fill in self._fills if fill.description == change.description]
+            is_part = not is_entry and change in fills
+            if not (is_part or any(resets_cache(change.operation, fill.operation) for fill in fills)):
+                yield change
 
     def _changed_variable(self, operation: Operation, frame: AbstractFrame) -> str:
         """Return the description of the shared variable that an operation changes, or ""."""

@@ -32,6 +32,22 @@ def invoice():
     N += 1
     return N
 def load(*_): return object()
+SEEN = set()
+def lookup(key): return TABLE.get(key)
+def store(key, value): TABLE[key] = value
+def load_model():
+    global MODEL
+    MODEL = load()
+def warn_once(text):
+    if text in SEEN: return
+    SEEN.add(text)
+    LOG.warning(text)
+class Cache:
+    def __init__(self): self.data = {}
+    def get(self, key): return self.data.get(key)
+    def put(self, key, value): self._set(key, value)
+    def _set(self, key, value): self.data[key] = value
+CACHE = Cache()
 class Cart:
 """
 
@@ -47,6 +63,7 @@ def changed(body: str) -> list[str]:
     return [finding.code_text for finding in findings(cls, method_flags(cls)) if finding.rule is SHARED_STATE]
 
 
+MEMO = "def get(self, x): |  if lookup(x) is None: store(x, load(x)) |  return lookup(x)"
 ITEMS = "the class attribute Cart.items"
 #: Class bodies, in which " | " separates lines.
 REFUSED = {
@@ -87,6 +104,20 @@ REFUSED = {
     "def add(self): |  global MODEL, N |  if MODEL is None: MODEL = load() |  N += 1": "the global N",
     "def add(self): |  global N |  if N: N = 0 |  N += 1": "the global N",
     "def add(self, x): |  if x in TABLE: return TABLE.pop(x)": "the global TABLE",
+    "def add(self, x): store(x, lookup(x) + 1); return lookup(x)": "the global TABLE",
+    "def add(self, x, y): |  if lookup(x) is None: store(x, y) |  return lookup(x)": "the global TABLE",
+    "def add(self, x): |  if lookup(x) is None: store(x, list(x)) |  lookup(x).append(x)": "the global TABLE",
+    "def add(self, x, y): CACHE.put(x, y) | def get(self, x): return CACHE.get(x)": "the global CACHE",
+    MEMO + " | def add(self, x, y): store(x, y)": "the global TABLE",
+    "def reload(self): load_model()": "the global MODEL",
+    "def forget(self): TABLE.clear()": "the global TABLE",
+    "def add(self, x, y): |  if x not in TABLE: TABLE[x] = x, y |  return TABLE[x]": "the global TABLE",
+    "def add(self, x): TABLE[x] = TABLE[x][0] + 1, load(x); return TABLE[x]": "the global TABLE",
+    "def add(self, x): |  if x in SEEN: return False |  SEEN.add(x); LOG.warning(x); return True": "the global SEEN",
+    "def add(self, x): |  if x in SEEN: raise KeyError |  SEEN.add(x); LOG.warning(x)": "the global SEEN",
+    "def add(self, x): |  if x not in SEEN: SEEN.add(x); LOG.warning(x); self.alert(x)": "the global SEEN",
+    "def add(self, x): |  if x in SEEN: LOG.warning(x) |  else: SEEN.add(x)": "the global SEEN",
+    "def add(self, x): |  if x not in SEEN: SEEN.add(x); LOG.info(x)": "the global SEEN",
 }
 ACCEPTED = [
     "items = [] | def __init__(self): self.items = [] | def add(self, x): self.items.append(x)",
@@ -129,6 +160,16 @@ ACCEPTED = [
     "def rate(self, x): |  if not TABLE: |   for row in load(): TABLE[row.name] = row |  return TABLE[x]",
     "def rate(self, x): |  global N |  if not N: ROWS.extend(load()); N = 1 |  return ROWS[x]",
     "def run(self, x): |  if 'm' not in TABLE: TABLE['m'] = load() |  self.y = TABLE['m'].predict(x)",
+    MEMO,
+    MEMO + " | def forget(self, x): TABLE.pop(x, None) | def forget_all(self): TABLE.clear()",
+    "def get(self, x): |  m = CACHE.get(x) |  if m is None: m = load(x); CACHE.put(value=m, key=x) |  return m",
+    "m = {} | def _put(s, x): s.m[x] = load(x) | def get(s, x): |  if x not in s.m: s._put(x) |  return s.m[x]",
+    "def predict(self, x): |  if MODEL is None: load_model() |  return MODEL(x)",
+    "def get(self): |  if MODEL is None: load_model() | def unload(self): |  global MODEL |  MODEL = None",
+    "def get(self, x): |  if x not in TABLE: TABLE[x] = load(x), x[1:] |  first, _ = TABLE[x] |  return first",
+    "def add(self, x): warn_once(f'old {x}'); self.rows.append(x)",
+    "def add(self, x): |  if x not in SEEN: SEEN.add(x); LOG.warning('%s', repr(x)) |  self.rows.append(x); return x",
+    "def add(self, xs): |  for x in xs: |   if x.is_old and x not in SEEN: LOG.warning(x); SEEN.add(x)",
 ]
 
 
