@@ -80,6 +80,10 @@ class ResultKind(IntEnum):
     PLAIN = 4
 
 
+#: The beginning of an error's text, which is in logs, and so must not change. 1.0.0rc4 had another, and lost the value.
+TOO_LARGE_TO_AWAIT = "The result is too large to await"
+
+
 @stored("RefResult")
 class RefResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """All that the replicas know of a ref's value."""
@@ -87,6 +91,11 @@ class RefResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: ResultKind
     payload: bytes
     text: str = ""
+
+    @property
+    def is_too_large(self) -> bool:
+        """Whether this is the error for a value that does not fit into the log, and stays in the object store."""
+        return self.kind is ResultKind.FAILED and self.text.startswith(TOO_LARGE_TO_AWAIT)
 
 
 class ObjectLocation(msgspec.Struct, frozen=True, array_like=True, gc=False):

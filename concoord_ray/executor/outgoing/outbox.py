@@ -480,7 +480,10 @@ class CallOutbox(Primitive):
                 call.fetching[index] = Ref.arrived(result.text, result)
                 self._revise(call)
             return
-        call.fetching.pop(index, None)
+        fetched = call.fetching.pop(index, None)
+        if fetched is not None and fetched.outcome is not None and result.is_too_large:
+            ref.settle(result)  # Only the present awaits fail. The ref keeps the value, and can be passed on.
+            result = fetched.outcome
         is_handled = ref.is_awaited or ref.is_passed_on or call.expects_failure or call.target is None
         ref.settle(result)
         call.on_result(index, result)

@@ -11,7 +11,7 @@ from typing import Any
 import ray
 
 from concoord_ray.errors import ResultTooLarge, UnreadableValue
-from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, RefResult, ResultKind
+from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, TOO_LARGE_TO_AWAIT, RefResult, ResultKind
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.safe_repr import summary_of, text_of
@@ -41,8 +41,8 @@ def encode_outcome(outcome: Future[Any], referred: list[Reference], max_bytes: i
     if len(payload) > max_bytes:
         return _failed(
             ResultTooLarge(
-                f"The result has {len(payload)} bytes, and at most {max_bytes} fit, so it is lost. For the next call, "
-                f"pass the ref on without awaiting it, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
+                f"{TOO_LARGE_TO_AWAIT}: it has {len(payload)} bytes, and at most {max_bytes} fit. Return the ref, or "
+                f"pass it on without awaiting it, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
             )
         )
     return RefResult(kind, payload, text)

@@ -101,6 +101,8 @@ class _Expected(NamedTuple):
     ref: Any
     is_awaited: bool
     is_suspect: bool = False
+    #: Whether the replicas already have the value's location in the object store.
+    is_stored: bool = False
 
 
 class Submitter:
@@ -144,7 +146,9 @@ class Submitter:
                 self._cancel(self._running.get(request.object_id, {}).get(request.call_id, {}), request.cancel)
             for position, result in request.fetch.items():  # Results left in the object store, and awaited since.
                 ref = self._backend.rebuild(SentRef(result.text, result))  # ``text`` is the stored value's key.
-                self._fetch(_Expected(request.object_id, request.call_id, position, ref, is_awaited=True))
+                self._fetch(
+                    _Expected(request.object_id, request.call_id, position, ref, is_awaited=True, is_stored=True)
+                )
         for object_id in requests.deleted:
             self._cancel_calls_of(object_id, force=True)  # As Ray does to the tasks of a killed owner.
         if requests.deleted:
@@ -325,7 +329,9 @@ class Submitter:
         is_unloggable = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
         # RaySystemError means that the value cannot be unpickled here. A task with other libraries may still read it.
         has_value = outcome.exception() is None or type(outcome.exception()) is ray.exceptions.RaySystemError
-        if is_unloggable and has_value and not expected.is_awaited:
+        # An awaited value that is too large is then asked for again, and only that await fails.
+        needs_location = result.is_too_large and not expected.is_stored
+        if is_unloggable and has_value and (needs_location or not expected.is_awaited):
             self._leave_stored(expected)  # Log only its location.
             return
         if referred:

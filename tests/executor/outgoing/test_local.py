@@ -122,6 +122,24 @@ def _load_outside_of_replicas() -> Any:
     return __import__("missing_library") if executing() else Fragile()
 
 
+@pytest.mark.parametrize("is_stored_first", [False, True])
+def test_a_result_that_is_too_large_to_await_stays_in_its_ref(ensemble: LocalEnsemble, is_stored_first: bool) -> None:
+    @replicated
+    class Measuring:
+        async def measure(self, is_stored_first: bool) -> Any:
+            ref = zeros.remote(3 << 20)
+            if is_stored_first:
+                await programs.length.remote(ref)
+            for _ in range(2):
+                try:
+                    return await ref
+                except ResultTooLarge:
+                    pass
+            return await programs.length.remote(ref)
+
+    assert Measuring.remote().measure(is_stored_first) == 3 << 20
+
+
 def test_a_bad_result_is_an_error_at_its_await(ensemble: LocalEnsemble) -> None:
     runner = Runner.remote()
     with pytest.raises(concoord.OutcomeUnknown, match=ResultTooLarge.__name__) as caught:
