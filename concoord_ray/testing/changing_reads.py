@@ -3,52 +3,18 @@
 Only in-process test ensembles do this, since it is too slow for a real ensemble. In a real ensemble only the leader
 would have the mutation, and a failover would undo it. A read whose code shows the change goes through the log instead
 (``class_checks.changing_reads``).
-
-Equal pickles prove that nothing has changed, and are quick to make. But equal values may have different pickles, so a
-difference is confirmed with the digests that replicas use to compare their states.
 """
 
 from __future__ import annotations
-
-import io
-from operator import length_hint
-from typing import Any
 
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.protocol.commands import Call, Entry
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
-from concoord_ray.runtime.pickling.digests.state_digests import digest_graph
 from concoord_ray.runtime.pickling.groups.group_picklers import saving
-from concoord_ray.runtime.pickling.state.probe_pickling import SingleObjectPickler
-from concoord_ray.runtime.pickling.user_code.inner_values import values_in
-from concoord_ray.runtime.pickling.value_parts import is_iterator
+from concoord_ray.runtime.pickling.groups.object_changes import ObjectPickle
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
-
-
-class _ObjectPickle(SingleObjectPickler):
-    """The pickle of an object at one moment."""
-
-    def __init__(self, instance: Any) -> None:
-        file = io.BytesIO()
-        super().__init__(file, instance, {})
-        self.dump(instance)
-        self.data = file.getvalue()
-
-    def is_equal_to(self, other: _ObjectPickle) -> bool:
-        """Return whether another pickle is of an equal object."""
-        return self.data == other.data or _digest(self._copy()) == _digest(other._copy())
-
-    def digest_attributes(self) -> dict[str, object]:
-        """Return a digest of each attribute, by its name."""
-        instance = self._copy()
-        in_slots = {name: getattr(instance, name, None) for name in slot_names(type(instance))}
-        return {name: _digest(value) for name, value in (getattr(instance, "__dict__", {}) | in_slots).items()}
-
-    def _copy(self) -> Any:
-        return self.unpickler(io.BytesIO(self.data)).load()
 
 
 class ReadWatch:
@@ -56,14 +22,14 @@ class ReadWatch:
 
     def __init__(self, machine: StateMachine, entry: Entry) -> None:
         self._effects = machine.effects
-        self._before: _ObjectPickle | None = None
+        self._before: ObjectPickle | None = None
         command = decode_command(entry.command)
         if type(command) is Call and (record := _object_of(machine, command)) is not None:
             self._instance = record.instance
             self._method = f"{record.info.class_name}.{command.method}"
             with saving(self._effects):
                 # An unpicklable object is not watched. Taking a snapshot reports that error.
-                self._before = call_or_empty(_ObjectPickle, self._instance) or None
+                self._before = call_or_empty(ObjectPickle, self._instance) or None
 
     def find_change(self) -> NotDeterministic | None:
         """After the read, return the error that says what it has changed; None if it has changed nothing."""
@@ -72,8 +38,8 @@ class ReadWatch:
         with saving(self._effects):
             return call_or_empty(self._compare_with, self._before) or None
 
-    def _compare_with(self, before: _ObjectPickle) -> NotDeterministic | None:
-        after = _ObjectPickle(self._instance)
+    def _compare_with(self, before: ObjectPickle) -> NotDeterministic | None:
+        after = ObjectPickle(self._instance)
         if before.is_equal_to(after):
             return None
         old = before.digest_attributes()
@@ -90,9 +56,3 @@ def _object_of(machine: StateMachine, read: Call) -> Record | None:
     """Return the object that a read targets, or None if it is missing, quarantined, a family or a built-in object."""
     record = machine.objects.find_usable(machine.state.keyed_objects.target_of(read))
     return None if record is None or record.info.is_family or record.code.is_builtin else record
-
-
-def _digest(copy: Any) -> tuple[bytes | None, bytes | None]:
-    """Return digests of a copy and of its iterators' positions, which replica digests omit. Advances the iterators."""
-    iterators = [value for value in values_in([copy]) if is_iterator(type(value))]
-    return digest_graph(copy), digest_graph([(length_hint(iterator), next(iterator, None)) for iterator in iterators])

@@ -1,6 +1,6 @@
 """A group's data as bytes, apart from its code. A **group** is one object, or locks that share state.
 
 ``group_data`` writes and reads the data, with ``group_picklers``, and ``cache_sweep`` evicts what would make that fail.
-``class_replacement`` reads them with other classes, for an upgrade. ``records`` is all that they know of the state
-machine.
+``plain_objects`` does so for many small objects at once. ``class_replacement`` reads data with other classes, for an
+upgrade. ``records`` is all that these modules know of the state machine.
 """

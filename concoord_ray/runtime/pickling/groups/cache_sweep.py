@@ -15,11 +15,9 @@ A group's **code** (its classes with their globals) is saved apart from its data
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
-
-from typing_extensions import override
 
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
@@ -28,10 +26,11 @@ from concoord_ray.runtime.class_members import cached_by_class
 from concoord_ray.runtime.context import Effects, Primitive
 from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
 from concoord_ray.runtime.pickling.function_caches import CommandCache
-from concoord_ray.runtime.pickling.groups.group_picklers import CodeReferences, OutOfOrderPickler, saving
+from concoord_ray.runtime.pickling.groups.group_picklers import CodeReferences, DataPickler, Mode, saving
 from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of
 from concoord_ray.runtime.pickling.state.probe_pickling import ProbeSeries, fault_of, pickle_contains
+from concoord_ray.runtime.pickling.state.state import Reduce
 from concoord_ray.runtime.pickling.user_code.user_code import Code, Library
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, deep_stack
@@ -72,7 +71,8 @@ class CacheSweeper:
         self._swept_codes.update(codes)
 
         # Caches are found by pickling as a snapshot does: first the data, and then the code.
-        visitor = _Visitor(self._visit, self._effects, self._references)
+        visitor = DataPickler(self._effects, self._references, Mode.OUT_OF_ORDER)
+        visitor.add_layer(self._visit_first)
         roots = [(record.tasks, record.instance) for record in group.objects.values()]
         self._is_in_code = False
         call_or_empty(visitor.write_apart_from_code, group, (roots, targets))  # ``targets``: its timers and the like.
@@ -86,6 +86,10 @@ class CacheSweeper:
                     if version in self._caches:
                         self._sweep_entries(version, entries)
         return self._has_dropped
+
+    def _visit_first(self, reduce: Reduce, pickler: DataPickler, obj: Any) -> Any:
+        self._visit(obj)
+        return reduce(pickler, obj)
 
     def _visit(self, obj: Any) -> None:
         """Sweep a value if it is a cache, an exception or a suspended task, and also its ``cached_property`` values."""
@@ -159,19 +163,6 @@ class CacheSweeper:
     @cached_property
     def _replicated_classes(self) -> set[type]:
         return {code.cls for code in self._library.codes.values() if code.interface is not None}
-
-
-class _Visitor(OutOfOrderPickler):
-    """Traverses values as a snapshot does, and calls ``visit`` with each value before it is pickled."""
-
-    def __init__(self, visit: Callable[[Any], None], effects: Effects, references: CodeReferences) -> None:
-        super().__init__(effects, references)
-        self._visit = visit
-
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        self._visit(obj)
-        return super().reducer_override(obj)
 
 
 @cached_by_class

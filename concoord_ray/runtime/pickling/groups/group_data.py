@@ -5,7 +5,7 @@ code out of the data lets an upgrade load the data with new code. A group's **ta
 and primitives inside it to which sessions and timers refer. The data are a series of pickles that share one memo:
 
 1. (instances by object id, targets, ``Record.caches`` and ``Record.tasks`` by object id);
-2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
+2. any number of (object, attributes), if the data were written ``OUT_OF_ORDER``;
 3. the list of ``python_types.corrections``;
 4. the layouts of the sets in all of these (``cpython.set_layouts``).
 
@@ -50,12 +50,8 @@ from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.groups.cache_sweep import CacheSweeper
 from concoord_ray.runtime.pickling.groups.group_picklers import (
     CodeReferences,
-    CollectionPickler,
     DataPickler,
-    DroppingCodePickler,
-    DroppingDataPickler,
-    DroppingVariablePickler,
-    OutOfOrderPickler,
+    Mode,
     Reference,
     StoredCodePickler,
     loading,
@@ -66,7 +62,8 @@ from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import check_keys, correct
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import fill
 from concoord_ray.runtime.pickling.state.probe_pickling import is_too_deep, snapshot_failure
-from concoord_ray.runtime.pickling.user_code.code_parts import NO_PART, Exports, is_code, is_of_cache
+from concoord_ray.runtime.pickling.state.state import Dropping
+from concoord_ray.runtime.pickling.user_code.code_parts import NO_PART, Exports, is_code, is_of_cache, is_state
 from concoord_ray.runtime.pickling.user_code.user_code import Code, Library, StoredCode
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.pickling.values.unpickling import Factories, Unpickler
@@ -129,8 +126,8 @@ class Writer:
         self._reader = Reader(library, effects, slot)
         self.references = CodeReferences(self._reader.parts)
         self.sweeper = CacheSweeper(library, effects, self.references)
-        self._plain = DataPickler(effects, self.references)
-        self._for_collections = CollectionPickler(effects, self.references)
+        self._plain = DataPickler(effects, self.references, Mode.PLAIN)
+        self._for_collections = DataPickler(effects, self.references, Mode.WITH_COLLECTIONS)
 
     def write(self, group: GroupView, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
         """Pickle a group's data. Raises SnapshotFailed.
@@ -142,7 +139,8 @@ class Writer:
             if not drops:
                 return self._with_sweep_retry(partial(self._write, group, value), group, targets)
             self.sweeper.sweep(group, targets)  # Sweep first, so that a cached result is evicted and not left as None.
-            pickler = DroppingDataPickler(self.dropped, self._effects, self.references)
+            pickler = self._out_of_order()
+            pickler.add_layer(Dropping(self.dropped, must_keep=pickler.is_replicated))
             return pickler.write_apart_from_code(group, value)
         except MemoryError:
             raise  # The process is at fault, and not this group.
@@ -175,7 +173,7 @@ class Writer:
         return attempt()
 
     def _write(self, group: GroupView, value: Any) -> ChunkedBytes:
-        """Pickle in order, which is faster. Fall back to ``OutOfOrderPickler`` if the data are too deep or do not load.
+        """Pickle in order, which is faster. Fall back to ``OUT_OF_ORDER`` if the data are too deep or do not load.
 
         If unpickling would run user code, the result is validated by loading it once.
         """
@@ -198,12 +196,13 @@ class Writer:
         return data
 
     def _out_of_order(self) -> DataPickler:
-        return OutOfOrderPickler(self._effects, self.references)
+        return DataPickler(self._effects, self.references, Mode.OUT_OF_ORDER)
 
     def _for_variables(self, *, drops: bool) -> DataPickler:
-        if drops:
-            return DroppingVariablePickler(self.dropped, self._effects, self.references)
-        return self._out_of_order()
+        pickler = self._out_of_order()
+        if drops:  # Also drop any object state that a method has put into a variable.
+            pickler.add_layer(Dropping(self.dropped, must_drop=lambda obj: pickler.is_replicated(obj) or is_state(obj)))
+        return pickler
 
     def with_copies(self, code: Code, user: GroupView, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
@@ -258,9 +257,9 @@ class Writer:
     def _pickle_code(self, code: Code, is_of_group: Callable[[Any], bool], *, drops: bool) -> bytes:
         """Pickle a code's classes, with the unnamed values that data refer to. Test loading if that runs user code."""
         file = ChunkedBytes()  # ``is_of_group`` recognizes object state, to which the code must not refer.
-        pickler = (
-            DroppingCodePickler(self.dropped, file, is_of_group) if drops else StoredCodePickler(file, is_of_group)
-        )
+        pickler = StoredCodePickler(file, is_of_group)
+        if drops:
+            pickler.add_layer(Dropping(self.dropped, must_drop=is_of_group))
         # After a sweep, unnamed values may belong to an evicted result. Such a snapshot is discarded anyway.
         unnamed = {} if self.sweeper.swept else self._reader.parts(code).unnamed
         referred = {name: unnamed[name] for name in self.references.referred[code.id] if name in unnamed}

@@ -5,9 +5,7 @@ that an upgrade can replace it: data contain only references (``supplied`` place
 parts and globals). The **effects** are the state machine's API for user code; a **primitive** is a lock or the like.
 **Corrections** repair iterators and shared ``__dict__``s after loading, and **layouts** preserve the order of sets.
 
-``group_data`` describes the format, and uses the fastest pickler that can write a group: ``DataPickler``;
-``CollectionPickler`` if the code has lists, dicts or sets that the data may share; and ``OutOfOrderPickler`` if the
-data are too deep, or cannot be loaded in order.
+``group_data`` describes the format, and uses the fastest ``Mode`` of the ``DataPickler`` that can write a group.
 """
 
 from __future__ import annotations
@@ -16,8 +14,9 @@ import copyreg
 import marshal
 import pickle
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import AbstractContextManager
+from enum import Enum, auto
 from functools import partial
 from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, NoReturn
@@ -39,13 +38,12 @@ from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import Corrections, correct, count_keys
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, reduce_container, split_state
 from concoord_ray.runtime.pickling.state.omitted_attributes import is_rebuilt_by_constructor, with_omitted_attributes
-from concoord_ray.runtime.pickling.state.state import DroppingPickler, StatePickler, runs_to_restore
+from concoord_ray.runtime.pickling.state.state import Reduce, StatePickler, runs_to_restore
 from concoord_ray.runtime.pickling.user_code.code_parts import (
     Exports,
     describe_variable,
     is_code,
     is_of_cache,
-    is_state,
 )
 from concoord_ray.runtime.pickling.user_code.user_code import Code, state_in_code
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
@@ -173,6 +171,20 @@ class _Output:
         return self.data.write(chunk)
 
 
+class Mode(Enum):
+    """How a ``DataPickler`` writes. Each mode does all that the one before it does, and is slower."""
+
+    PLAIN = auto()
+    #: It also writes references to the code's lists, dicts and sets. ``reducer_override`` never sees these types, so
+    #: this needs a ``persistent_id`` in Python, which is three times as slow.
+    WITH_COLLECTIONS = auto()
+    #: It pickles all instances first, and their attributes later, as further pickles of (object, state). Pickle
+    #: normally recurses, and sets an object's attributes only after it has restored everything that they refer to. That
+    #: fails in two cases. A linked list of a few hundred items exceeds Python's stack. And if two objects with their
+    #: own ``__hash__`` are each a key in a dict of the other, one is hashed before it has its attributes.
+    OUT_OF_ORDER = auto()
+
+
 class DataPickler(StatePickler):
     """Pickles the data of one group after another.
 
@@ -181,12 +193,18 @@ class DataPickler(StatePickler):
 
     _has_contexts = True
 
-    def __init__(self, effects: Effects, references: CodeReferences) -> None:
+    def __init__(self, effects: Effects, references: CodeReferences, mode: Mode) -> None:
         """Set up a reusable pickler for groups' data. ``references`` says which values belong to the code instead."""
         self._output = _Output()
         self._sets = SetRecorder()
-        self.persistent_id = self._hook_for_every_value()  # Pickle reads this hook in ``__init__``.
+        # Pickle reads this hook in ``__init__``, and calls it even for lists, dicts and sets.
+        self.persistent_id = self._sets.record if mode is Mode.PLAIN else self._refer_or_record
         super().__init__(self._output)
+        #: The objects whose attributes are yet to be written, each with those attributes.
+        self._deferred: deque[tuple[Any, Any]] = deque()
+        if mode is Mode.OUT_OF_ORDER:
+            self.add_layer(_defer_attributes)
+            self.dump = self._dump_with_deferred  # type: ignore[method-assign]
         self._corrections = Corrections()
         self.dispatch_table.update(self._corrections.reducers())
         self._effects = effects
@@ -208,9 +226,21 @@ class DataPickler(StatePickler):
         #: If unpickling runs user code: how many non-plain dict and set keys were written. A test load must find all.
         self.n_keys = 0
 
-    def _hook_for_every_value(self) -> Callable[[Any], Any]:
-        """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
-        return self._sets.record
+    def _refer_or_record(self, obj: Any) -> Any:
+        address = identity(obj)
+        if address in self.exports and address not in self._records:
+            return self._reference(address)
+        return self._sets.record(obj)
+
+    def _dump_with_deferred(self, obj: Any) -> None:
+        self._deferred.clear()  # The previous attempt may have failed.
+        super().dump(obj)
+        while self._deferred:
+            super().dump(self._deferred.popleft())
+
+    def is_replicated(self, obj: Any) -> bool:
+        """Return whether a value is one of the objects of the group that is being written."""
+        return identity(obj) in self._records
 
     def write_apart_from_code(self, group: GroupView, value: Any) -> ChunkedBytes:
         """Like ``write``, but with references instead of everything that the group's codes export."""
@@ -291,7 +321,7 @@ class DataPickler(StatePickler):
 
     def _reduce_whole(self, obj: Any) -> Any:
         """Reduce an object with the attributes that its library's pickle omits."""
-        reduced = self._reduce_as_pickle_does(obj)
+        reduced = self.reduce_as_pickle_does(obj)
         if self._effects.rules_version < _KEEPS_OMITTED_SINCE:
             return reduced
         return with_omitted_attributes(obj, reduced, [record.instance for record in self._records.values()])
@@ -339,68 +369,29 @@ def _reduce_object(record: RecordView, reduced: Any) -> Any:
     return (supplied, ("call", record.code.id, *args), *state) if make is record.code.cls else reduced
 
 
-class CollectionPickler(DataPickler):
-    """A ``DataPickler`` that also writes references to lists, dicts and sets that belong to the code.
+def _defer_attributes(reduce: Reduce, pickler: DataPickler, obj: Any) -> Any:
+    """A ``Layer`` that reduces an ordinary instance without its attributes, which a later pickle sets.
 
-    ``reducer_override`` never sees these types, so this class uses ``persistent_id``, which is three times as slow.
+    An instance with a user-defined ``__hash__`` gets its hashable attributes at once, since the hash may need them.
     """
+    reduced = reduce(pickler, obj)
+    kind: Any = type(obj)
+    is_replicated = identity(obj) in pickler._records  # ``reduce`` has already reduced a replicated object.
+    if (reduced is not NotImplemented and not is_replicated) or not _can_defer(kind, pickler.dispatch_table):
+        return reduced
+    make, args, state, *contents = reduced if is_replicated else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    if state is None:
+        return reduced
+    pickler._deferred.append((obj, state))
+    has_custom_hash = user_defined_hash(kind) not in (object.__hash__, None)
+    return make, args, _hashable_part(state) if has_custom_hash else None, *contents
 
-    @override
-    def _hook_for_every_value(self) -> Callable[[Any], Any]:
-        return self._refer_or_record
 
-    def _refer_or_record(self, obj: Any) -> Any:
-        address = identity(obj)
-        if address in self.exports and address not in self._records:
-            return self._reference(address)
-        return self._sets.record(obj)
-
-
-class OutOfOrderPickler(CollectionPickler):
-    """Pickles all instances first and their attributes later, except for instances that define how they are restored.
-
-    Pickle normally recurses, and sets an object's attributes only after it has restored everything that they refer to.
-    That fails in two cases. A linked list of a few hundred items exceeds Python's stack. And if two objects with their
-    own ``__hash__`` are each a key in a dict of the other, one is hashed before it has its attributes.
-
-    This pickler handles both, but is several times slower. It writes the attributes as further pickles of (object,
-    state). An instance with its own ``__hash__`` gets its hashable attributes at once, since the hash may need them.
-    """
-
-    def __init__(self, effects: Effects, references: CodeReferences) -> None:
-        super().__init__(effects, references)
-        self._deferred: deque[tuple[Any, Any]] = deque()
-
-    @override
-    def dump(self, obj: Any) -> None:
-        self._deferred.clear()  # The previous attempt may have failed.
-        super().dump(obj)
-        while self._deferred:
-            super().dump(self._deferred.popleft())
-
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        """Reduce an ordinary instance without its attributes, which a later pickle sets, to avoid deep recursion.
-
-        An instance with a user-defined ``__hash__`` gets its hashable attributes at once, since the hash may need them.
-        """
-        reduced = super().reducer_override(obj)
-        kind: Any = type(obj)
-        is_replicated = identity(obj) in self._records  # The base class has already reduced a replicated object.
-        if (reduced is not NotImplemented and not is_replicated) or not self._can_defer(kind):
-            return reduced
-        make, args, state, *contents = reduced if is_replicated else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-        if state is None:
-            return reduced
-        self._deferred.append((obj, state))
-        has_custom_hash = user_defined_hash(kind) not in (object.__hash__, None)
-        return make, args, _hashable_part(state) if has_custom_hash else None, *contents
-
-    def _can_defer(self, kind: Any) -> bool:
-        """Return whether a class uses pickle's default protocol, so that ``fill`` can set the attributes later."""
-        if issubclass(kind, (type, FunctionType)) or kind in self.dispatch_table or hasattr(kind, "__setstate__"):
-            return False
-        return (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
+def _can_defer(kind: Any, with_reducers: Container[type]) -> bool:
+    """Return whether a class uses pickle's default protocol, so that ``fill`` can set the attributes later."""
+    if issubclass(kind, (type, FunctionType)) or kind in with_reducers or hasattr(kind, "__setstate__"):
+        return False
+    return (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
 
 
 def _hashable_part(state: Any) -> Any:
@@ -452,32 +443,6 @@ class StoredCodePickler(StatePickler):
         if type(obj) not in self._ordinary:
             self.runs_user_code = self.runs_user_code or runs_to_restore(obj) or _has_context(obj)
         return super().reducer_override(obj)
-
-
-class DroppingDataPickler(DroppingPickler, OutOfOrderPickler):
-    """Pickles as much of a group's data as can be pickled."""
-
-    @override
-    def _may_drop(self, obj: Any) -> bool:
-        return identity(obj) not in self._records
-
-
-class DroppingVariablePickler(DroppingDataPickler):
-    """Pickles as much of a variable as possible, with None instead of any object state that a method has put there."""
-
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        if identity(obj) in self._records or is_state(obj):
-            return self._drop(obj)
-        return super().reducer_override(obj)
-
-
-class DroppingCodePickler(DroppingPickler, StoredCodePickler):
-    """Pickles as much of a ``Code`` as possible, with None instead of object state."""
-
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        return self._drop(obj) if self._is_of_group(obj) else super().reducer_override(obj)
 
 
 class _Pickling(ReadOnlyEffects):

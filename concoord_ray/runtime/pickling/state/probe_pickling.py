@@ -33,6 +33,7 @@ from concoord_ray.runtime.pickling.paths import (
 )
 from concoord_ray.runtime.pickling.state.state import (
     PYTHON_METHODS,
+    Reduce,
     StatePickler,
     is_trusted_module,
     named,
@@ -281,10 +282,20 @@ def instances_in(roots: Iterable[Any], classes: Container[type]) -> list[Any]:
 
     The past values that an object retains for its watchers are skipped, since user code cannot reach them.
     """
-    pickler = _Collector(classes)
+    found = []
+
+    def collect(reduce: Reduce, pickler: StatePickler, obj: Any) -> Any:
+        if type(obj) is Change:
+            return tuple, ()
+        if type(obj) in classes:
+            found.append(obj)
+        return reduce(pickler, obj)
+
+    pickler = SingleObjectPickler(ChunkedBytes(), None, {}, includes_ours=True)
+    pickler.add_layer(collect)
     for root in roots:
         call_or_empty(pickler.dump, root)
-    return pickler.found
+    return found
 
 
 def is_too_deep(error: BaseException | None) -> bool:
@@ -334,23 +345,6 @@ class SingleObjectPickler(StatePickler):
         """Return an unpickler for what this pickler writes."""
         makers: Factories = {**ClassTable({}).factories(), pickled_name(_left_out): self.left_out.__getitem__}
         return Unpickler(file, makers)
-
-
-class _Collector(SingleObjectPickler):
-    """Collects the instances of some classes while it pickles."""
-
-    def __init__(self, classes: Container[type]) -> None:
-        super().__init__(ChunkedBytes(), None, {}, includes_ours=True)
-        self._wanted = classes
-        self.found: list[Any] = []
-
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        if type(obj) is Change:
-            return tuple, ()
-        if type(obj) in self._wanted:
-            self.found.append(obj)
-        return super().reducer_override(obj)
 
 
 def _left_out(index: int) -> Any:

@@ -15,8 +15,9 @@ import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable
-from types import FunctionType
-from typing import Any
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any, NamedTuple
 
 from typing_extensions import override
 
@@ -52,6 +53,11 @@ _CALLED = ("__init__", "__call__", "__prepare__")
 PYTHON_METHODS = (FunctionType, classmethod, staticmethod)
 _KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
 
+#: Returns the reduction of an object, given the pickler and the object.
+Reduce = Callable[[Any, Any], Any]
+#: The same, but it is first given the ``Reduce`` that it wraps. See ``StatePickler.add_layer``.
+Layer = Callable[[Reduce, Any, Any], Any]
+
 
 class StatePickler(CodePickler):
     """Pickles replicated state. It is fast enough for a million objects, and preserves the sharing of memory."""
@@ -65,13 +71,23 @@ class StatePickler(CodePickler):
         self._memories = MemoryTracker()
         #: The types whose reducer has already been looked up.
         self._looked_up: set[type] = set()
+        #: ``reducer_override``, inside its layers.
+        self._reduce: Reduce = type(self).reducer_override
+        self._has_layers = False
         super().__init__(file)
+
+    def add_layer(self, layer: Layer) -> None:
+        """Wrap ``reducer_override`` and the earlier layers. A pickler without layers pays nothing for them."""
+        self._reduce = partial(layer, self._reduce)
+        self._has_layers = True
 
     def dump(self, obj: Any) -> None:
         """Pickle a value, including the hash numbers of its objects."""
         if are_numbers_in_use():
             # An instance attribute shadows the method, so the number is added to whatever a subclass returns.
             self.__dict__["reducer_override"] = self._reduce_with_number
+        elif self._has_layers:
+            self.__dict__["reducer_override"] = MethodType(self._reduce, self)
         try:
             super().dump(obj)
         finally:
@@ -79,19 +95,19 @@ class StatePickler(CodePickler):
 
     def _reduce_with_number(self, obj: Any) -> Any:
         """Wrap an object's reduction so that unpickling restores its hash number, if it has one."""
-        # ``dump`` has set ``self.reducer_override`` to ``_reduce_with_number``, so get the real method from the class.
-        reduced = type(self).reducer_override(self, obj)
+        reduced = self._reduce(self, obj)
         number = number_of(obj)
         if number is None:
             return reduced
         if reduced is NotImplemented:
-            reduced = self._reduce_as_pickle_does(obj)
+            reduced = self.reduce_as_pickle_does(obj)
         if isinstance(reduced, str):  # The name of a global.
             return reduced
         make, args, *contents = reduced
         return with_number, (number, make, *args), *contents  # The number is set before a set or dict can hash it.
 
-    def _reduce_as_pickle_does(self, obj: Any) -> Any:
+    def reduce_as_pickle_does(self, obj: Any) -> Any:
+        """Return the reduction that pickle uses if ``reducer_override`` declines."""
         reducer = self.dispatch_table.get(type(obj))
         return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
 
@@ -149,46 +165,41 @@ class StatePickler(CodePickler):
         return tuple(received_version(obj) or Version(id=random_id, full_name="", fields=fields_of(obj)))
 
 
-class DroppingPickler(StatePickler):
-    """Writes None in place of each value that has no data to pickle, such as a generator or a file.
+class Dropping(NamedTuple):
+    """A ``Layer`` that writes None in place of each value that has no data to pickle, such as a generator or a file.
 
-    Any other error is raised as usual. This class must come first among the bases of a pickler.
+    This is the last resort for a replicated object whose state has failed to pickle, so that a snapshot can still be
+    written. Losing values is acceptable because only an upgrade, which can repair the state, loads such data.
     """
 
-    def __init__(self, dropped: list[type], *arguments: Any) -> None:
-        """The types of the dropped values are appended to ``dropped``. ``arguments`` go to the next base class."""
-        super().__init__(*arguments)
-        self._dropped = dropped
+    #: The types of the dropped values are appended to this.
+    dropped: list[type]
+    #: Selects further values to drop, although they can be pickled.
+    must_drop: Callable[[Any], bool] = lambda _: False
+    #: Selects the values whose errors are raised as usual.
+    must_keep: Callable[[Any], bool] = lambda _: False
 
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        """Reduce an object, but to None if its type is inherently unpicklable, like a file's.
-
-        This is the last resort for a replicated object whose state has failed to pickle, so that a snapshot can still
-        be written. Losing values is acceptable because only an upgrade, which can repair the state, loads such data.
-        """
+    def __call__(self, reduce: Reduce, pickler: StatePickler, obj: Any) -> Any:
+        """Reduce an object, but to None if its type is inherently unpicklable. Any other error is raised."""
         kind = type(obj)
+        if self.must_drop(obj):
+            return self._drop(kind)
         try:
-            reduced = super().reducer_override(obj)
+            reduced = reduce(pickler, obj)
             if reduced is not NotImplemented or issubclass(kind, (type, FunctionType)):
                 return reduced
-            return self._reduce_as_pickle_does(obj)  # Do pickle's default step here, so that its error is caught.
+            return pickler.reduce_as_pickle_does(obj)  # Do pickle's default step here, so that its error is caught.
         except TypeError as error:
             # If the error names another type, only a part of the value is at fault, and the remainder must be kept.
             text = summary_of(error)
             is_refused = "cannot pickle" in text and f"{kind.__name__}' " in text
-            if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
-                return self._drop(obj)  # ``_may_drop`` lets a subclass protect the replicated objects themselves.
+            if (is_refused or kind.__module__ in ("builtins", "_io")) and not self.must_keep(obj):
+                return self._drop(kind)
             raise
 
-    def _drop(self, obj: Any) -> Any:
-        """Record a dropped value, and return a reduction that replaces it with None."""
-        self._dropped.append(type(obj))
+    def _drop(self, kind: type) -> Any:
+        self.dropped.append(kind)
         return type(None), ()
-
-    def _may_drop(self, obj: Any) -> bool:
-        """Return whether an unpicklable value may be dropped. A subclass can protect some."""
-        return True
 
 
 def named(info: ObjectInfo) -> str:

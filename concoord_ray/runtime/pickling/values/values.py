@@ -381,8 +381,11 @@ class DescribedObjects(dict[int, tuple[str, Any]]):
     describe: Callable[[str, Any], tuple[str, Any]]
 
 
-class _ClassPickler(CodePickler):
-    """Pickles a value for another process. Unlike ``ValuePickler``, it uses no cached pickles of classes."""
+class ValuePickler(CodePickler):
+    """Pickles a value for another process.
+
+    It caches the pickles of classes, since one class takes as long to pickle as a hundred instances.
+    """
 
     #: The most recently pickled object. After an error, this is the culprit.
     last: Any = None
@@ -434,7 +437,27 @@ class _ClassPickler(CodePickler):
 
     @override
     def _reduce_code(self, obj: Any) -> Any:
-        """Also record the namespaces of the code for ``_sentinel_name``, and attach a function's source lines."""
+        """Reduce a by-value class to its version and cached pickle, which the reader skips if it has the class."""
+        if obj is tagged:  # The function that resolves tags goes by name. This case and the next are only fast paths.
+            return NotImplemented
+        if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:  # This package's own code.
+            return by_tag
+        if issubclass(type(obj), type):
+            cached = _encoded_classes.get(obj)
+            if cached is not None or goes_by_value(obj):
+                version = version_of(obj)
+                encoded = cached.pickled if cached is not None and cached.version is version else encode_class(obj)
+                stand_in = self._class_stand_in(version, encoded)  # What to write for the class: normally ``encoded``.
+                if stand_in is not None:  # None for a large class, which is pickled inline to share its helpers.
+                    return _class_of, (tuple(version), stand_in)
+        return self._reduce_in_full(obj)
+
+    def _class_stand_in(self, version: Version, encoded: bytes) -> Any:
+        """Return what to write for a class whose cached pickle is ``encoded``, or None to pickle the class again."""
+        return encoded if len(encoded) <= _MAX_CACHED_CLASS_BYTES else None
+
+    def _reduce_in_full(self, obj: Any) -> Any:
+        """Reduce code without a cached pickle. Record its namespaces for ``_sentinel_name``, and attach its source."""
         if type(obj) is FunctionType and goes_by_value(obj):
             self._namespaces[f"{obj.__globals__.get('__name__')}:"] = obj.__globals__
         elif issubclass(type(obj), type) and goes_by_value(obj):
@@ -468,37 +491,15 @@ class _ClassPickler(CodePickler):
         return None
 
 
+class _ClassPickler(ValuePickler):
+    """Makes the pickle of a class, and so uses no cached pickles."""
+
+    _reduce_code = ValuePickler._reduce_in_full
+
+
 def _is_in_stdlib(function: FunctionType) -> bool:
     """Return whether a function's code is in the standard library, like the wrappers that its decorators make."""
     return str(function.__globals__.get("__name__")).partition(".")[0] in sys.stdlib_module_names
-
-
-class ValuePickler(_ClassPickler):
-    """Pickles a value for another process.
-
-    It caches the pickles of classes, since one class takes as long to pickle as a hundred instances.
-    """
-
-    @override
-    def _reduce_code(self, obj: Any) -> Any:
-        """Reduce a by-value class to its version and cached pickle, which the reader skips if it has the class."""
-        if obj is tagged:  # The function that resolves tags goes by name. This case and the next are only fast paths.
-            return NotImplemented
-        if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:  # This package's own code.
-            return by_tag
-        if issubclass(type(obj), type):
-            cached = _encoded_classes.get(obj)
-            if cached is not None or goes_by_value(obj):
-                version = version_of(obj)
-                encoded = cached.pickled if cached is not None and cached.version is version else encode_class(obj)
-                stand_in = self._class_stand_in(version, encoded)  # What to write for the class: normally ``encoded``.
-                if stand_in is not None:  # None for a large class, which is pickled inline to share its helpers.
-                    return _class_of, (tuple(version), stand_in)
-        return super()._reduce_code(obj)
-
-    def _class_stand_in(self, version: Version, encoded: bytes) -> Any:
-        """Return what to write for a class whose cached pickle is ``encoded``, or None to pickle the class again."""
-        return encoded if len(encoded) <= _MAX_CACHED_CLASS_BYTES else None
 
 
 #: A class whose pickle is larger than this is not sent as a cached pickle. It is pickled together with the value, so
