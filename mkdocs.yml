@@ -35,28 +35,22 @@ plugins:
 not_in_nav: /examples/
 nav:
   - Home: README.md
-  - docs/README.md
   - docs/tutorial.md
   - docs/service.md
-  - docs/examples.md
+  - examples/README.md
   - docs/pitfalls.md
   - Build an application:
       - docs/objects.md
-      - docs/ready-made.md
-      - docs/async-methods.md
-      - docs/from-ray.md
-      - docs/library-classes.md
-      - docs/third-party-tools.md
-      - docs/durable-map.md
-      - docs/calling-ray.md
-      - docs/calling-objects.md
       - docs/locks.md
       - docs/keys.md
       - docs/work-queues.md
       - docs/time-and-watching.md
-      - docs/retried-tasks.md
+      - docs/durable-map.md
+      - docs/async-methods.md
+      - docs/calling-ray.md
+      - docs/from-ray.md
+      - docs/library-classes.md
       - docs/your-tests.md
-      - docs/types.md
       - docs/changing-code.md
       - docs/tools.md
   - Deploy and operate:
@@ -70,7 +64,6 @@ nav:
   - Explanation:
       - docs/how-it-works.md
       - docs/speed.md
-      - docs/million-calls.md
       - SECURITY.md
   - API reference:
       - reference/handles.md

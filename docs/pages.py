@@ -101,7 +101,8 @@ PRIVATE_PATH = re.compile(rf'(?<=["#])concoord_ray\.(?:{"|".join(_MODULES)})\.')
 
 def on_files(files, config):
     """Return the theme's files, the repository's pages, and pages for the examples and the reference."""
-    paths = [path for pattern in ("*.md", "docs/*.*", "deploy/**/*.*") for path in ROOT.glob(pattern)]
+    patterns = "*.md", "docs/*.*", "deploy/**/*.*", "examples/*.md"
+    paths = [path for pattern in patterns for path in ROOT.glob(pattern)]
     pages = {
         f"examples/{path.stem}.md": f"# {path.name}\n\n```python\n{path.read_text()}```"
         for path in ROOT.glob("examples/*.py")
@@ -160,9 +161,11 @@ def _own_methods(name):
     return [each for each in in_order if each in own and not each.startswith("_") and f"{name}.{each}" not in OMITTED]
 
 
-def on_page_markdown(markdown, **_):
+def on_page_markdown(markdown, page, **_):
     """Point links to source files at the pages for them."""
     markdown = markdown.replace("concoord_ray/config.py)", "reference/ensembles.md#concoord_ray.config.Config)")
+    if page.file.src_uri == "examples/README.md":
+        return markdown.replace(".py)", ".md)")
     return re.sub(r"(examples/\w+)\.py\)", r"\1.md)", markdown)
 
 

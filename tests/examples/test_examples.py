@@ -43,7 +43,7 @@ EXPECTED = {
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("example", PROGRAMS, ids=lambda path: path.stem)
 def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faults, tmp_path: Path) -> None:
-    assert f"(../examples/{example.name})" in (ROOT / "docs" / "examples.md").read_text(encoding="utf-8")
+    assert f"({example.name})" in (ROOT / "examples" / "README.md").read_text(encoding="utf-8")
     shutil.copy(example, tmp_path)
     concoord_faults.wait_ready()
     with ThreadPoolExecutor(1) as pool, Drivers(ray.get_runtime_context().gcs_address) as drivers:

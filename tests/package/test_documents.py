@@ -16,7 +16,8 @@ from concoord_ray.cli.main import SUBCOMMANDS
 from concoord_ray.config import Config
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").glob("*.md"))]
+MANUAL = sorted((ROOT / "docs").glob("*.md"))
+PAGES = [*(ROOT / name for name in ("README.md", "ARCHITECTURE.md", "SECURITY.md", "examples/README.md")), *MANUAL]
 TEXTS = {page: page.read_text(encoding="utf-8") for page in PAGES}
 README = TEXTS[ROOT / "README.md"]
 
@@ -121,16 +122,18 @@ def test_the_documented_session_ttl_is_the_default() -> None:
     assert f"`session_ttl_s` ({Config().session_ttl_s:.0f} s)" in " ".join(TEXTS[ROOT / "docs" / "locks.md"].split())
 
 
-def test_the_index_links_to_every_page() -> None:
-    index = ROOT / "docs" / "README.md"
-    linked = set(re.findall(r"\]\(([\w-]+\.md)", TEXTS[index]))
-    assert {page.name for page in PAGES if page.parent == index.parent and page != index} - linked == set()
+def test_the_readme_links_to_every_page() -> None:
+    assert [page.name for page in MANUAL if f"](docs/{page.name})" not in README.partition("## Documentation")[2]] == []
 
 
-def test_the_readme_and_the_manual_have_at_most_70_000_words() -> None:
-    pages = [page for page in PAGES if page.parent == ROOT / "docs" and page.name != "history.md"]
-    manual = [README, *(TEXTS[page] for page in pages)]
-    assert sum(len(text.split()) for text in manual) <= 70_000
+def test_the_pages_for_a_first_application_have_at_most_5_000_words() -> None:
+    texts = [README, *(TEXTS[ROOT / "docs" / f"{name}.md"] for name in ("tutorial", "objects", "locks"))]
+    assert sum(len(text.split()) for text in texts) <= 5_000
+
+
+def test_the_manual_has_at_most_28_pages_and_40_000_words() -> None:
+    assert len(MANUAL) <= 28
+    assert sum(len(TEXTS[page].split()) for page in MANUAL) <= 40_000
 
 
 def test_pages_that_messages_name_have_those_titles() -> None:

@@ -10,7 +10,7 @@ from tests.integration.drivers import ROOT, Driver
 
 def run_example(name: str, *arguments: str, cwd: Path, **environment: str) -> str:
     """Run an example on a Ray of its own, and return its output. The manual must link it, and it must not warn."""
-    assert f"(../examples/{name})" in (ROOT / "docs" / "examples.md").read_text(encoding="utf-8")
+    assert f"({name})" in (ROOT / "examples" / "README.md").read_text(encoding="utf-8")
     path = str(ROOT / "examples" / name)
     with contextlib.closing(Driver(path, *arguments, cwd=cwd, RAY_ADDRESS="local", **environment)) as driver:
         printed = "\n".join(driver.finish(280))

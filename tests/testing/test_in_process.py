@@ -375,7 +375,7 @@ def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
     done = subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100, check=False
     )
-    assert (done.returncode, "16 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+    assert (done.returncode, "14 passed" in done.stdout) == (0, True), done.stdout + done.stderr
 
 
 def test_real_time_does_not_end_the_timeout_of_a_method() -> None:

@@ -18,9 +18,9 @@ from tests.package.test_documents import README, ROOT, TEXTS, blocks
 )
 def test_the_readme_and_typed_uses_pass(checker: tuple[str, ...], tmp_path: Path) -> None:
     of_readme = [block for block in blocks("python", README) if "class " not in block]  # Its classes are not ``Typed``.
-    (typed,) = (block for block in blocks("python", TEXTS[ROOT / "docs" / "types.md"]) if "concoord.Typed" in block)
+    (typed,) = blocks("python", TEXTS[ROOT / "docs" / "your-tests.md"])
     (tmp_path / "pages.py").write_text("\n".join([typed, *of_readme]))
-    (tmp_path / "guide.py").write_text("\n".join(blocks("python", TEXTS[ROOT / "docs" / "calling-objects.md"])))
+    (tmp_path / "guide.py").write_text("\n".join(blocks("python", TEXTS[ROOT / "docs" / "calling-ray.md"])))
     for source in (
         "tests/types/uses.py",
         "examples/transfer.py",

@@ -34,7 +34,7 @@ def folder(tmp_path: Path) -> Path:
     """A folder with the programs, and with the manual's workflows."""
     for program in ("examples/transfer.py", "examples/work_queue.py", "tests/integration/workflows/two_days.py"):
         shutil.copy(ROOT / program, tmp_path)
-    codes = blocks("python", TEXTS[ROOT / "docs" / "calling-objects.md"])
+    codes = blocks("python", TEXTS[ROOT / "docs" / "calling-ray.md"])
     codes += [code for code in blocks("python", TEXTS[ROOT / "docs" / "async-methods.md"]) if "Wallet" in code]
     (tmp_path / "manual.py").write_text("\n".join(codes))
     return tmp_path
