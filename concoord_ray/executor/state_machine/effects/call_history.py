@@ -7,7 +7,6 @@ The keys of a family share one entry.
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import compress
 from operator import attrgetter, itemgetter
@@ -15,15 +14,16 @@ from operator import attrgetter, itemgetter
 from concoord_ray.executor.state_machine.core.sessions import Session
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.paxos.log import NEVER
-from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import REFUSED, ObjectInfo, Outcome
 from concoord_ray.protocol.family_keys import shorten_name
 from concoord_ray.protocol.monitoring import RecentCall
 from concoord_ray.runtime.context import Waiter
 
-#: A call's object, method, session, wall time, slot and outcome.
-EndedCall = tuple[ObjectInfo, str, int, int, int, Outcome]
-_INFO, _WALL_NS, _SLOT, _OUTCOME = map(itemgetter, (0, 3, 4, 5))
+#: A slot and its wall time. All calls of a slot share one such tuple.
+Moment = tuple[int, int]
+#: A call's object, method, session, moment and outcome.
+EndedCall = tuple[ObjectInfo, str, int, Moment, Outcome]
+_INFO, _MOMENT, _OUTCOME = map(itemgetter, (0, 3, 4))
 _ERRORS = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
 
 #: The number of calls that are remembered of an object, and of all keys of a family.
@@ -51,34 +51,31 @@ class CallHistory:
     def __init__(self, state: ReplicatedState) -> None:
         self._state = state
         self.ended: deque[EndedCall] = deque(maxlen=_MAX_UNFOLDED)
+        #: That of the slot which is being executed. The state machine sets it.
+        self.moment: Moment = 0, 0
         #: The metrics count only calls from this slot on. Another replica, or an earlier executor, counts the rest.
         self.first_counted_slot = NEVER
         #: For the metrics, by object id: the numbers of calls and errors since ``take_counts``.
         self._counts: dict[int, tuple[int, int]] = {}
         self._totals: OrderedDict[int, CallTotals] = OrderedDict()
-        #: The calls that have stopped waiting, and whose replies are not known yet: object, method, session and seq.
-        self._unparked: list[tuple[ObjectInfo, str, int, int]] = []
+        #: The calls that have stopped waiting in this slot: object, method, session and seq.
+        self.unparked: list[tuple[ObjectInfo, str, Session, int]] = []
         self._ended_processes: OrderedDict[int, str] = OrderedDict()
 
-    def record_unparked(self, waiter: Waiter) -> None:
+    def record_unparked(self, waiter: Waiter, session: Session) -> None:
         """Record the end of a wait. A call that was queued by ``max_concurrency`` is recorded when it executes."""
         if type(waiter) is not Waiter:  # A stub, which knows no method: its object is not loaded.
             return
         record = self._state.objects.by_id.get(waiter.object_id)
         if record is not None and (record.tasks is None or waiter.primitive is not record.tasks.call_queue):
-            self._unparked.append((record.info, waiter.method, waiter.session, waiter.seq))
+            self.unparked.append((record.info, waiter.method, session, waiter.seq))
 
-    def resolve_unparked(self, replies: Iterable[Reply]) -> None:
-        """Record the calls that have stopped waiting, given the replies of the slots that have just been executed."""
-        state = self._state
-        outcomes = {(reply.session, reply.seq): reply.outcome for reply in replies}
-        for info, method, session_id, seq in self._unparked:
-            outcome = outcomes.get((session_id, seq))
-            if outcome is None:  # The caller is an object, whose reply is only cached; or the caller is gone.
-                session = state.sessions.get(session_id)
-                outcome = session.answers[seq].outcome if session and seq in session.answers else REFUSED
-            self.ended.append((info, method, session_id, state.clock.wall_ns, state.next_slot - 1, outcome))
-        self._unparked.clear()
+    def resolve_unparked(self) -> None:
+        """Record the calls that have stopped waiting. Call it at the end of their slot, before any eviction."""
+        for info, method, session, seq in self.unparked:
+            answer = session.answers.get(seq)  # None if the caller has abandoned the call, or is gone.
+            self.ended.append((info, method, session.id, self.moment, REFUSED if answer is None else answer.outcome))
+        self.unparked.clear()
 
     def record_session_end(self, session: Session) -> None:
         """Remember the process of a session that ends, since its calls may still be shown."""
@@ -108,8 +105,9 @@ class CallHistory:
             self._totals.popitem(last=False)
 
     def _count(self, object_id: int, calls: list[EndedCall], n_errors: int) -> None:
-        if min(map(_SLOT, calls)) < self.first_counted_slot:
-            calls = list(compress(calls, map(self.first_counted_slot.__le__, map(_SLOT, calls))))
+        first_moment = (self.first_counted_slot,)  # It sorts before any moment of that slot.
+        if min(map(_MOMENT, calls)) < first_moment:
+            calls = list(compress(calls, map(first_moment.__le__, map(_MOMENT, calls))))
             n_errors = _count_errors(calls)
         earlier_calls, earlier_errors = self._counts.get(object_id, (0, 0))
         self._counts[object_id] = earlier_calls + len(calls), earlier_errors + n_errors
@@ -131,10 +129,10 @@ class CallHistory:
         calls = self.totals_of(info.family or info.object_id).last
         if info.key_text:
             calls = [call for call in calls if _INFO(call).key_text == info.key_text]
-        return tuple(map(self._report, sorted(calls, key=_WALL_NS)[::-1][: min(limit, _LAST_CALLS)]))
+        return tuple(map(self._report, sorted(calls, key=_wall_ns_of)[::-1][: min(limit, _LAST_CALLS)]))
 
     def _report(self, call: EndedCall) -> RecentCall:
-        info, method, session, wall_ns, _, outcome = call
+        info, method, session, (_, wall_ns), outcome = call
         return RecentCall(
             method=method,
             key=shorten_name(info.key_text) or "",
@@ -151,6 +149,11 @@ def _group(calls: list[EndedCall] | deque[EndedCall], attribute: str) -> dict[in
     lists = map(groups.__getitem__, map(attrgetter(attribute), map(_INFO, calls)))
     deque(map(list.append, lists, calls), maxlen=0)  # The loop runs in C.
     return groups
+
+
+def _wall_ns_of(call: EndedCall) -> int:
+    _, wall_ns = call[3]
+    return wall_ns
 
 
 def _count_errors(calls: list[EndedCall]) -> int:

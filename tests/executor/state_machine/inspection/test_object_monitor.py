@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 from ray.util import metrics
 
 import concoord_ray as concoord
@@ -16,6 +17,7 @@ from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.inspection import object_monitor
 from concoord_ray.objects import Counter, Election, LifoQueue, Lock, Map, PriorityQueue, Queue, Semaphore, WorkQueue
 from concoord_ray.paxos.log import NEVER
+from concoord_ray.protocol.commands import CallKey, Cancel
 from concoord_ray.protocol.monitoring import OTHERS, SurveyResult
 from tests.executor.state_machine.families.test_families import family, of_key
 from tests.executor.state_machine.log import SECOND_NS, Client, Log, calling
@@ -120,6 +122,19 @@ def test_each_call_counts_once_when_it_ends(log: Log, client: Client, survey: Su
     client.ask(calling(lock, "no_such_method"))
     assert survey().calls == {"books": (3, 1)}
     assert survey().calls == {"books": (0, 0)}
+
+
+def test_a_wait_and_a_repeat_count_once_each(log: Log, client: Client, survey: Surveyor) -> None:
+    queue = client.create(Queue, name="q")
+    waiter = log.open()
+    seq = waiter.park(queue, "get")
+    put = replace(calling(queue, "put", 1), key=CallKey("first", b""))
+    client.send(put)
+    waiter.send(calling(queue, "qsize"), (seq, seq))  # This evicts the reply to the wait, before the survey.
+    client.send(put)
+    assert survey().calls == {"q": (4, 0)}
+    waiter.send(Cancel(waiter.park(queue, "get")))
+    assert survey().calls == {"q": (1, 1)}
 
 
 def test_calls_that_another_process_has_counted_do_not_count(log: Log, client: Client, survey: Surveyor) -> None:
