@@ -64,9 +64,11 @@ def restore(
     stay valid. Waiting calls raise CallCancelled, a holder's release raises GrantLost, and watches raise HistoryLost.
     The object's new calls are not held back.
 
-    A condition is copied with its lock, and a family with all its keys. During the restore, one replica needs memory
-    for a second copy of the ensemble's whole state. A retry cannot create a second copy, but with ``replace`` it
-    undoes the calls since the first attempt.
+    A condition is copied with its lock, and a family with all its keys. Of a sharded family, only the keys in
+    ``ensemble`` are restored, so call this for each of its ensembles.
+
+    During the restore, one replica needs memory for a second copy of the ensemble's whole state. A retry cannot create
+    a second copy, but with ``replace`` it undoes the calls since the first attempt.
 
     Args:
         name: The name that the object had in the saved state.

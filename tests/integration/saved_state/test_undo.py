@@ -17,6 +17,7 @@ import concoord_ray as concoord
 from concoord_ray.api.saved_state import recovery_state
 from concoord_ray.cli import saved_state
 from concoord_ray.cli.main import main
+from concoord_ray.protocol.family_keys import shard_of
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 
@@ -162,3 +163,40 @@ def test_an_object_that_is_restored_in_place_goes_on_calling_ray(own_ensemble: M
         finish()
     caller.start(event)
     assert finish() is True
+
+
+@pytest.mark.weekly
+def test_a_sharded_family_is_restored_in_place_shard_by_shard(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    east, west = shards = [own_ensemble(name, acceptors=1, replicas=1).name for name in ("east", "west")]
+    tenants = concoord.Counter.options(name="tenants", ensemble=shards).keyed()
+    keys = {name: [key for key in range(20) if shard_of(str(key), (east, west)) == name][:3] for name in shards}
+    saved = {key: 900 for name in shards for key in keys[name][:2]}  # The third key of each shard comes later.
+
+    def contents(family: Any) -> dict[int, int]:
+        return {key: value for key, value, _ in family.each().getvalue()}
+
+    def restore(name: str, ensemble: str, backup: str) -> Any:
+        return concoord.restore(name, source=tmp_path / backup, replace=True, ensemble=ensemble)
+
+    list(tenants.each(saved).increment(900))
+    for name in shards:
+        concoord.backup(tmp_path / name, ensemble=name)
+    list(tenants.each(keys[east] + keys[west]).increment())
+    changed = contents(tenants)
+
+    key = keys[west][0]
+    with pytest.raises(concoord.ConfigurationError, match=f"belongs in '{west}'"):
+        restore(f"tenants[{key}]", east, backup=west)
+    with pytest.raises(concoord.ConfigurationError, match=f"belongs in '{west}'"):
+        restore("tenants", east, backup=west)
+    assert contents(tenants) == changed
+    assert restore(f"tenants[{key}]", west, backup=west).getvalue() == 900
+    assert contents(tenants) == changed | {key: 900}
+
+    restore("tenants", west, backup=west)
+    assert contents(tenants) == saved | {key: changed[key] for key in keys[east]}
+    restored = restore("tenants", east, backup=east)
+    found = concoord.Counter.options(name="tenants", ensemble=shards).keyed()
+    assert restored == found == tenants
+    assert contents(restored) == contents(found) == contents(tenants) == saved
+    assert [tenants[keys[name][2]].increment() for name in shards] == [1, 1]
