@@ -13,6 +13,7 @@ The path of a call, from its caller to the leader:
 One call:
 
 - ``pending_call``: its record and its states. ``calls``: decodes its result or exception.
+  ``builtin_errors``: makes the exception of a built-in method readable.
 - ``caller_names``: the thread or task that makes it. ``call_sites``: the line that makes it.
 - ``call_timeouts``: its timeouts. ``in_flight_limit``: backpressure. ``sleep_and_wake``: how its caller waits.
 - ``tracing``: its span. ``printed_text_display``: what it has printed.

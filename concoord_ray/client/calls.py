@@ -78,9 +78,10 @@ def error_of(outcome: Outcome, payload: bytes, new_handle: MakeHandle) -> BaseEx
     ``ray_equivalents`` substitutes a subclass that is also Ray's error for the case, so that Ray code can catch it.
     """
     if outcome == Outcome.RAISED:
+        from concoord_ray.client.builtin_errors import readable  # noqa: PLC0415
         from concoord_ray.runtime.pickling.values.exceptions import decode_exception  # noqa: PLC0415
 
-        error = decode_exception(payload, new_handle)
+        error = readable(decode_exception(payload, new_handle))
         if type(error) is errors.NoSuchObject:  # The method has propagated the deletion of an object that it called.
             converted = ray_equivalents.get(errors.NoSuchObject, errors.NoSuchObject)(str(error))
             converted.__cause__ = error.__cause__
@@ -174,11 +175,12 @@ class EncodedError(Encoded, Exception):
     """An exception that becomes the method's own exception when it is unpickled."""
 
     def __str__(self) -> str:
+        from concoord_ray.client.builtin_errors import short_traceback  # noqa: PLC0415
         from concoord_ray.runtime.pickling.values.exceptions import error_text  # noqa: PLC0415
 
         payload = self._result.payload
         return (
-            error_text(payload)
+            short_traceback(error_text(payload))
             if self._result.outcome == Outcome.RAISED
             else shortened(decode_refusal(payload).message)
         )

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sharded_families import ShardsReached
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.protocol.commands import ListLockTable, ListObjects, decode_plain
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.runtime.typed import Keys
@@ -46,7 +47,7 @@ class KeyIterator(Keys):
     ) -> None:
         """``families`` maps each ensemble's name, as passed to ``client_of``, to the family's id in that ensemble."""
         if not isinstance(prefix, (str, type(None))):
-            raise TypeError(f"keys(prefix={prefix!r}): give a string. Only string keys have prefixes.")
+            raise TypeError(f"keys(prefix={quoted(prefix)}): give a string. Only string keys have prefixes.")
         #: What the text of each listed key starts with. The ensemble's own filter ignores case and position.
         self._prefix = "" if prefix is None else f"'{prefix}"
         containing = self._prefix and f"[{self._prefix}"

@@ -43,7 +43,7 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
     else:
         instead = _suggestion(info, method)
     # With ``name`` set, Python's traceback would append its own "Did you mean" to this message.
-    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
+    return AttributeError(f"{info.class_name!r} object has no public method {shown(method)}{since}{instead}", name=None)
 
 
 def check_name_is_unambiguous(info: ObjectInfo, name: str | None) -> None:

@@ -35,8 +35,8 @@ def block_arguments(name: str, calls: BlockCalls, timeout: Any, kwargs: dict[str
     """
     if unknown := next((keyword for keyword in kwargs if keyword not in calls.parameters), None):
         raise TypeError(
-            f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(calls.parameters)}. To try "
-            f"without waiting, write {name}(timeout=0)."
+            f"{name}() got an unexpected keyword argument {shown(unknown)}; it takes {', '.join(calls.parameters)}. "
+            f"To try without waiting, write {name}(timeout=0)."
         )
     if timeout is None:
         return kwargs

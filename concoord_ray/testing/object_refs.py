@@ -21,6 +21,7 @@ from unittest import mock
 import ray
 from typing_extensions import override
 
+from concoord_ray.client.builtin_errors import short_traceback
 from concoord_ray.client.calls import is_result, unpack
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
@@ -176,7 +177,7 @@ def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
     reply = call.outcome
     text = summary_of(error)
     if isinstance(reply, Reply) and reply.outcome == Outcome.RAISED:
-        text = error_text(reply.payload)  # The text with the method's own traceback.
+        text = short_traceback(error_text(reply.payload))  # The text with the method's own traceback.
     cause = as_cause(error, (RuntimeError, (text,)))  # A stand-in, if Ray cannot subclass or pickle ``error``.
     of_task: Any = ray.exceptions.RayTaskError(getattr(call.command, "method", ""), text, cause)
     raised: BaseException = of_task.as_instanceof_cause()

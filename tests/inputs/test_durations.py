@@ -142,3 +142,19 @@ def test_a_caller_sends_seconds_which_an_older_ensemble_takes(monkeypatch: pytes
         with concoord.Lock.remote().holding(timeout=MOMENT, ttl=MINUTE):
             pass
     assert with_seconds("Map", "unknown", (MINUTE,), {}) == ((MINUTE,), {})
+
+
+def test_an_older_ensemble_asks_a_subclass_for_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    @concoord.replicated
+    class Cache(objects.Map[str, int]):
+        def is_long(self, duration: Any) -> bool:
+            return bool(duration > 60)
+
+    monkeypatch.setattr("concoord_ray.runtime.given_values.INPUT_RULES_VERSION", math.inf)
+    with concoord.testing.local():
+        cache = Cache.remote()
+        with pytest.raises(TypeError, match=r"only in seconds\. Pass its total_seconds"):
+            cache.set("a", 1, ttl=MINUTE)
+        assert cache.size() == 0
+        with pytest.raises(TypeError, match=r"and 'int'$"):
+            cache.is_long(MINUTE)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import traceback
+
 import pytest
+import ray
 
 import concoord_ray as concoord
 from concoord_ray.inputs.quoting import quoted
@@ -50,3 +53,50 @@ def test_a_refusal_is_short_whatever_it_quotes(concoord_local: object) -> None:
     with pytest.raises(concoord.NoSuchObject, match=r"No object is called 'xx.*lists those that exist") as caught:
         concoord.get("x" * 1_000_000)
     assert len(str(caught.value)) < 1000
+
+
+HUGE = "x" * 100_000
+
+
+@concoord.replicated
+class Strict:
+    def check(self, text: str) -> None:
+        raise ValueError(text)
+
+
+def test_a_missing_key_is_shortened_in_the_message_and_whole_in_the_args(concoord_local: object) -> None:
+    prices, tags = concoord.Map.remote(), concoord.Set.remote()
+    for call in (lambda: prices[HUGE], lambda: tags.remove(HUGE), lambda: ray.get(prices.pop.remote(HUGE))):
+        with pytest.raises(KeyError) as caught:
+            call()
+        assert getattr(caught.value, "cause", caught.value).args == (HUGE,)
+        assert len("".join(traceback.format_exception(caught.value))) < 10_000
+    with pytest.raises(KeyError) as caught:
+        prices["tea"]
+    assert (type(caught.value), str(caught.value)) == (KeyError, "'tea'")
+
+
+def test_errors_shorten_names_and_tokens(concoord_local: object) -> None:
+    lock, family = concoord.Lock.remote(), concoord.Lock.options(name="locks").keyed()
+    for call in (
+        lambda: getattr(lock, HUGE),
+        lambda: setattr(lock, HUGE, 1),
+        lambda: getattr(family, HUGE),
+        lambda: family.each(HUGE),
+        lambda: lock.holding(**{HUGE: 1}),
+        lambda: lock.acquire(**{HUGE: 1}),
+        lambda: lock.acquire(name=[HUGE]),
+        lambda: lock.acquire.options(**{HUGE: 1}),
+        lambda: concoord.Lock.options(**{HUGE: 1}),
+        lambda: concoord.Map.remote(**{HUGE: 1}),
+        lambda: concoord.Election.remote().resign(HUGE),
+    ):
+        with pytest.raises((AttributeError, TypeError, concoord.GrantLost), match="xxx") as caught:
+            call()
+        assert len("".join(traceback.format_exception(caught.value))) < 10_000
+
+
+def test_the_error_of_a_users_method_stays_whole(concoord_local: object) -> None:
+    with pytest.raises(ValueError, match="xxx") as caught:
+        Strict.remote().check(HUGE)
+    assert caught.value.args == (HUGE,)

@@ -110,7 +110,9 @@ def check_options(where: str, options: Mapping[str, Any], extra: Iterable[str] =
         if name in _ALWAYS_ACCEPTED or name in extra or (name == "num_returns" and _is_count(value)):
             continue
         if name not in _ADVICE:  # It lists Ray's unsupported options, each with what to write instead.
-            raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(extra))}.")
+            raise TypeError(
+                f"{where} has no option {quoted(name)}. Its options are Ray's, and {', '.join(sorted(extra))}."
+            )
         if _has_effect(name, value):  # An option that is empty or has its default is harmless.
             shown = name if name == "runtime_env" else f"{name}={quoted(value)}"  # Its variables may be secrets.
             refused.append(f"{where} cannot have {shown}: {_ADVICE[name]}.")

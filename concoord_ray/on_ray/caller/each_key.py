@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.family_calls import KeyCalls
 from concoord_ray.client.pending_call import ACQUIRES, RELEASES, PendingCall
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.protocol.commands import Call, MethodFlag
 from concoord_ray.protocol.family_keys import shard_of, text_of_key
 
@@ -28,7 +29,7 @@ class EachKey:
     ) -> None:
         if isinstance(keys, (str, bytes, int)):
             raise TypeError(
-                f"each({keys!r}): give a list of keys, or keys(prefix=...). For one key, write family[key]."
+                f"each({quoted(keys)}): give a list of keys, or keys(prefix=...). For one key, write family[key]."
             )
         self.__family = family
         self.__keys = keys

@@ -54,6 +54,7 @@ from concoord_ray.client.sharded_families import in_each
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments, with_seconds
 from concoord_ray.inputs.durations import Duration
+from concoord_ray.inputs.quoting import quoted, shortened
 from concoord_ray.on_ray.caller.actor_compatibility import (
     HANDLE_ATTRIBUTES,
     RAY_ERROR_SUBCLASSES,
@@ -833,7 +834,8 @@ class Handle(HandleBase, Reference, Generic[T]):
         """Raise AttributeError: an assignment would change only this handle, not the replicated object."""
         if name not in _INTERNAL_ATTRIBUTES:
             raise AttributeError(
-                f"cannot set {name!r} of {self!r}: the state of a replicated object changes only through its methods"
+                f"cannot set {quoted(name)} of {self!r}: the state of a replicated object changes only through its "
+                f"methods"
             )
         super().__setattr__(name, value)
 
@@ -1009,7 +1011,9 @@ class _FamilyHandle(Handle[Any]):
         return Help(getattr(Family, method.rpartition(".")[2]).__doc__, None)
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(f"a family has no attribute {name!r}: call the object for one key, family[key].{name}")
+        raise AttributeError(
+            shortened(f"a family has no attribute {name!r}: call the object for one key, family[key].{name}")
+        )
 
     def __dir__(self) -> list[str]:
         return list(object.__dir__(self))

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Protocol
 
 from concoord_ray.client import calls
 from concoord_ray.client.lost_changes import refuse_lost_change
+from concoord_ray.inputs.quoting import quoted
 from concoord_ray.interpreter.cpython.value_uses import AWAITED, is_read_to_end, takes_items_from_self
 from concoord_ray.protocol.commands import (
     PLAIN_TYPES,
@@ -76,7 +77,7 @@ class _ProxyType(type):
 
     def __getattr__(cls, name: str) -> Any:
         if name.startswith("_"):
-            raise AttributeError(f"The class of a proxy has no attribute {name!r}.")
+            raise AttributeError(f"The class of a proxy has no attribute {quoted(name)}.")
         return getattr(cls._concoord_class, name)
 
 
@@ -160,9 +161,9 @@ def _proxy_class(cls: type, operators: frozenset[tuple[str, str]]) -> type:
 def _check_public(proxy_object: _ObjectProxy, name: str) -> None:
     if name.startswith("_"):
         raise AttributeError(
-            f"A proxy has only the public attributes of its {proxy_object.__class__.__name__}, not {name!r}. Run the "
-            f"code that needs it in a method of a replicated subclass, or let that subclass offer it under a public "
-            f"name."
+            f"A proxy has only the public attributes of its {proxy_object.__class__.__name__}, not {quoted(name)}. "
+            f"Run the code that needs it in a method of a replicated subclass, or let that subclass offer it under a "
+            f"public name."
         )
 
 
