@@ -23,7 +23,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.errors.advice import advise
 from concoord_ray.inputs.durations import as_seconds, parse_seconds
 from concoord_ray.inputs.paths import local_path
-from concoord_ray.inputs.quoting import quoted
+from concoord_ray.inputs.quoting import quoted, shortened
 from concoord_ray.inputs.text import trimmed
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.gcs_entries import explain_waiting_start
@@ -119,7 +119,7 @@ def config_of(**settings: Any) -> Config:
 def _check_names(settings: Mapping[str, Any]) -> None:
     if unknown := sorted(settings.keys() - set(Config.__struct_fields__)):
         raise ConfigurationError(
-            f"init() has no setting {', '.join(unknown)}. The settings are: {', '.join(USER_SETTINGS)}."
+            f"init() has no setting {shortened(', '.join(unknown))}. The settings are: {', '.join(USER_SETTINGS)}."
         )
 
 
