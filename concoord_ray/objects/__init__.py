@@ -5,7 +5,7 @@
 
 To add a primitive, copy ``CountDownLatch`` in ``events``, or a semaphore if callers *hold* what it grants, and give the
 copy a new tag in ``@stored``. Before a method modifies anything it calls ``effects.check_writable()``, which raises in
-a read. ``runtime.context.Primitive`` has the hooks for timeouts, cancellations and ended sessions. ``@with_block``
+a read. ``runtime.primitives.Primitive`` has the hooks for timeouts, cancellations and ended sessions. ``@with_block``
 declares a ``with`` block, which ``client.context_managers`` runs.
 
 Although snapshots refer to a class by its tag, a built-in class must stay in its module. The version hash of a user's

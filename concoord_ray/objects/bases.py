@@ -18,9 +18,10 @@ from typing_extensions import Self, Unpack, override
 
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.context import CallContext, Primitive, executing
+from concoord_ray.runtime.context import CallContext, executing
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import COMMAND, is_readonly, readonly, refuse_block
+from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.tail_calls import check_may_change
 from concoord_ray.runtime.typed import Options, Typed, TypedCreator, TypedMethod, method
 from concoord_ray.runtime.waiting import WaitQueue

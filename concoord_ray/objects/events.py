@@ -21,8 +21,9 @@ from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import as_integer, at_least_one, wait_timeout_s
 from concoord_ray.objects.bases import BuiltinPrimitive, attribute
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Waiter, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import blocking, readonly
+from concoord_ray.runtime.primitives import Waiter
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 

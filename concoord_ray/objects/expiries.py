@@ -29,7 +29,8 @@ from concoord_ray.inputs.durations import Duration
 from concoord_ray.objects.arguments import extension_s
 from concoord_ray.protocol.callers import DETACHED, Owner, Scope
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, Primitive, current
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.primitives import Alarm, Primitive
 
 #: The maximum number of expired grants that are remembered per scope; beyond it the oldest is evicted. Without a limit,
 #: the records of a holder that never calls ``release`` would accumulate.

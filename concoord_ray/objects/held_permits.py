@@ -37,7 +37,8 @@ from concoord_ray.objects.expiries import Expiries, Expiring, UnreleasedGrant
 from concoord_ray.objects.grant_selection import block_of
 from concoord_ray.protocol.callers import DETACHED, Owner, Scope
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Held, Pin, Primitive, current
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.primitives import Held, Pin, Primitive
 
 
 @stored("OutstandingGrant")

@@ -47,7 +47,7 @@ from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Pin, Primitive, Waiter, current
+from concoord_ray.runtime.context import CallContext, current
 from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
@@ -63,6 +63,7 @@ from concoord_ray.runtime.methods import (
     with_block,
 )
 from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.primitives import Alarm, Contention, Held, Pin, Primitive, Waiter
 from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue

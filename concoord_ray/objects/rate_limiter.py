@@ -26,8 +26,9 @@ from concoord_ray.objects.arguments import (
 )
 from concoord_ray.objects.bases import BuiltinPrimitive, Enterable
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, StoresTimes, Waiter, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import OnlyByHandle, acquires, readonly, with_block
+from concoord_ray.runtime.primitives import Alarm, StoresTimes, Waiter
 from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.timer import MAX_DELAY_S
 from concoord_ray.runtime.typed import method

@@ -24,8 +24,9 @@ from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, p
 from concoord_ray.objects.grant_selection import block_of, not_owned, select_grants
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
+from concoord_ray.runtime.context import CallContext, current
 from concoord_ray.runtime.methods import Grant, OnlyByHandle, acquires, awaits_loss, releases, with_block
+from concoord_ray.runtime.primitives import Contention, Held, Waiter
 from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import WaitQueue

@@ -26,8 +26,9 @@ from concoord_ray.objects.held_permits import GrantKey, Holdings, awaits_release
 from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
+from concoord_ray.runtime.context import CallContext, current
 from concoord_ray.runtime.methods import Grant, OnlyByHandle, acquires, awaits_loss, readonly, releases, with_block
+from concoord_ray.runtime.primitives import Contention, Held, Waiter
 from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue

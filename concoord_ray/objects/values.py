@@ -26,11 +26,12 @@ from concoord_ray.objects.lent_values import ABSENT, LendsValues, altered, defer
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Primitive, StoresTimes, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.methods import audited, readonly, stores
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
+from concoord_ray.runtime.primitives import Primitive, StoresTimes
 from concoord_ray.runtime.timer import MAX_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
 

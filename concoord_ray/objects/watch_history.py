@@ -35,9 +35,10 @@ from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import WatchLoop
 from concoord_ray.protocol.payloads import payload_of
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, Primitive, Waiter, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.methods import OnlyByHandle, blocking, in_caller
+from concoord_ray.runtime.primitives import Alarm, Primitive, Waiter
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Shared, WaitQueue
 

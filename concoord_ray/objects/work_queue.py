@@ -47,7 +47,7 @@ from concoord_ray.protocol.deliveries import DeadLetter, Delivery, QueueStats
 from concoord_ray.protocol.payloads import payload_of
 from concoord_ray.protocol.receipts import REASON_CHARACTERS
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, current
+from concoord_ray.runtime.context import CallContext, current
 from concoord_ray.runtime.methods import (
     Block,
     OnlyByHandle,
@@ -61,6 +61,7 @@ from concoord_ray.runtime.methods import (
     undoable,
     with_block,
 )
+from concoord_ray.runtime.primitives import Alarm, Held, Waiter
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 

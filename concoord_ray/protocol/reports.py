@@ -180,7 +180,7 @@ class Contended:
     holders: tuple[Holder, ...]
     #: At most one call per caller, and how much of the ``depth`` of ``holders`` must be released before it is served.
     needs: tuple[tuple[Waiting, int], ...]
-    #: As in ``runtime.context.Contention``.
+    #: As in ``runtime.primitives.Contention``.
     has_ttl: bool = False
     may_be_signal: bool = False
 

@@ -3,8 +3,9 @@
 ``coroutines`` runs async methods in a form that snapshots can store. ``pickling`` serializes users' values and classes,
 both in executors and in callers.
 
-A call that has to wait is parked in a queue (``waiting``), and ``tail_calls`` ensures that its method does not
-continue.
+``context`` has the current call, which reaches the state machine through ``effects``. Locks and queues derive from
+``primitives``. A call that has to wait is parked in a queue (``waiting``), and ``tail_calls`` ensures that its method
+does not continue.
 
 **Time** comes from the log:
 

@@ -30,7 +30,8 @@ from typing import Any
 
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import added_method, is_added_method
-from concoord_ray.runtime.context import CallContext, Primitive, executing
+from concoord_ray.runtime.context import CallContext, executing
+from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 

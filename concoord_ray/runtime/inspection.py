@@ -12,7 +12,8 @@ from itertools import chain
 from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.family_keys import shorten_name
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
-from concoord_ray.runtime.context import Held, Primitive, Waiter, current
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.primitives import Held, Primitive, Waiter
 
 _UNKNOWN = CallSite()
 

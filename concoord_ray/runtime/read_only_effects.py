@@ -14,7 +14,8 @@ from weakref import WeakValueDictionary
 from typing_extensions import override
 
 from concoord_ray.protocol.printed_text import TextKind
-from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.effects import Effects
 from concoord_ray.runtime.hash_numbers import rehash_keys
 from concoord_ray.runtime.safe_repr import identity
 

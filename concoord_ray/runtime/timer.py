@@ -12,9 +12,10 @@ from typing_extensions import override
 from concoord_ray.inputs.durations import Duration
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import PACKAGE, stored
-from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
+from concoord_ray.runtime.context import CallContext, current
 from concoord_ray.runtime.given_values import seconds_in, shown
 from concoord_ray.runtime.methods import run_to_completion
+from concoord_ray.runtime.primitives import Alarm, Primitive
 
 #: About 30 years. Deadlines have to fit into 64 bits of nanoseconds.
 MAX_DELAY_S = 1e9

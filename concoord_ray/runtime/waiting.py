@@ -23,7 +23,8 @@ from typing import Any, Final, NamedTuple
 from typing_extensions import override
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Primitive, Waiter, current
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.primitives import Primitive, Waiter
 from concoord_ray.runtime.tail_calls import check_has_caller, check_is_tail_call
 
 

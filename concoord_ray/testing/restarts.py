@@ -20,9 +20,10 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime import coroutines
-from concoord_ray.runtime.context import Alarm, Primitive, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.pickling.groups.group_picklers import saving
 from concoord_ray.runtime.pickling.state.probe_pickling import size_of
+from concoord_ray.runtime.primitives import Alarm, Primitive
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The maximum number of rounds per command that get a restart, since tasks may wake each other for ever.

@@ -34,11 +34,12 @@ from concoord_ray.protocol.outgoing import (
     ResultKind,
 )
 from concoord_ray.protocol.tags import PACKAGE, stored
-from concoord_ray.runtime.context import Primitive, StoresTimes, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.references import Reference, mentions_objects
 from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, encode
+from concoord_ray.runtime.primitives import Primitive, StoresTimes
 
 #: The maximum number of unfinished calls of one object.
 MAX_CALLS = 250_000

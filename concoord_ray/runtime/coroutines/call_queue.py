@@ -24,8 +24,9 @@ from typing_extensions import override
 
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Primitive, Waiter, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.coroutines.loop import LOOP, Owned
+from concoord_ray.runtime.primitives import Primitive, Waiter
 from concoord_ray.runtime.waiting import WaitQueue
 
 

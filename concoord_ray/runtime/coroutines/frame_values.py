@@ -45,7 +45,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.class_members import cached_by_class
-from concoord_ray.runtime.context import AlwaysPicklable, Primitive, current
+from concoord_ray.runtime.context import AlwaysPicklable, current
 from concoord_ray.runtime.coroutines import asyncio_private, contexts
 from concoord_ray.runtime.coroutines.frames import (
     Frame,
@@ -57,6 +57,7 @@ from concoord_ray.runtime.coroutines.frames import (
 from concoord_ray.runtime.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.runtime.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.runtime.coroutines.pickles import empty_traceback
+from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 

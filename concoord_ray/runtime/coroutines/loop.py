@@ -17,9 +17,10 @@ from typing_extensions import override
 
 from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, Primitive, current
+from concoord_ray.runtime.context import current
 from concoord_ray.runtime.coroutines.asyncio_private import TASKS, get_running_loop, set_running_loop
 from concoord_ray.runtime.coroutines.contexts import context_to_retain
+from concoord_ray.runtime.primitives import Alarm, Primitive
 from concoord_ray.runtime.timer import MAX_DELAY_S, refuse_if_remote
 
 

@@ -32,7 +32,7 @@ from concoord_ray.errors import CallCancelled, Overloaded, inner
 from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current, entered
+from concoord_ray.runtime.context import CallContext, current, entered
 from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.asyncio_private import NativeFuture
 from concoord_ray.runtime.coroutines.call_queue import CallQueue
@@ -40,6 +40,7 @@ from concoord_ray.runtime.coroutines.frame_values import RefusedAwait, make_cont
 from concoord_ray.runtime.coroutines.frames import NEXT_ITERATION, Frame, frame_for, run_to_end, users_frame
 from concoord_ray.runtime.coroutines.loop import LOOP, Callback, Owned, refuse_foreign_task, running
 from concoord_ray.runtime.coroutines.refused_awaits import withdraw
+from concoord_ray.runtime.primitives import Primitive, Waiter
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 

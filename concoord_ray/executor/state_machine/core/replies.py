@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.commands import PLAIN, Outcome, Refusal, encode_message, encode_plain
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.primitives import Primitive
 
 
 @stored("RevocableGrant")

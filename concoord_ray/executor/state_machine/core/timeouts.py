@@ -12,7 +12,8 @@ from concoord_ray.executor.state_machine.core.host import Host
 from concoord_ray.executor.state_machine.core.replies import Answer, plain_result
 from concoord_ray.executor.state_machine.core.sessions import Session
 from concoord_ray.executor.state_machine.core.state import CoreState
-from concoord_ray.runtime.context import Alarm, Waiter, entered
+from concoord_ray.runtime.context import entered
+from concoord_ray.runtime.primitives import Alarm, Waiter
 
 
 class Timeouts:

@@ -17,7 +17,7 @@ from concoord_ray.paxos.log import NEVER
 from concoord_ray.protocol.commands import REFUSED, ObjectInfo, Outcome
 from concoord_ray.protocol.family_keys import shorten_name
 from concoord_ray.protocol.monitoring import RecentCall
-from concoord_ray.runtime.context import Waiter
+from concoord_ray.runtime.primitives import Waiter
 
 #: A slot and its wall time. All calls of a slot share one such tuple.
 Moment = tuple[int, int]

@@ -17,7 +17,7 @@ from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.protocol.outgoing import MAP_MODULE
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.primitives import Primitive
 
 if TYPE_CHECKING:
     from concoord_ray.objects.locks import Election

@@ -20,7 +20,8 @@ from concoord_ray.inputs.text import ends_in_carriage_return
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.tags import PACKAGE, stored
-from concoord_ray.runtime.context import Primitive, executing
+from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import memo_sharing, read_signature
 
 #: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from concoord_ray.protocol.applied import PollersSeen
-from concoord_ray.runtime.context import RepeatedAlarm
+from concoord_ray.runtime.primitives import RepeatedAlarm
 
 #: An object polls if it has spent half of a period waiting for repeated timers that were this short, or were late.
 _PERIOD_NS = 2_000_000_000

@@ -22,7 +22,6 @@ from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.brief_repr import StateRepr
 from concoord_ray.runtime.class_members import find_definition, functions_in, user_defined_hash
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
-from concoord_ray.runtime.context import Alarm
 from concoord_ray.runtime.coroutines.source import OLDER
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
@@ -43,6 +42,7 @@ from concoord_ray.runtime.pickling.user_code.code_parts import (
     last_name,
 )
 from concoord_ray.runtime.pickling.user_code.user_code import Code
+from concoord_ray.runtime.primitives import Alarm
 from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
 

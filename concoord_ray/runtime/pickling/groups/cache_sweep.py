@@ -23,7 +23,7 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import cached_by_class
-from concoord_ray.runtime.context import Effects, Primitive
+from concoord_ray.runtime.effects import Effects
 from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
 from concoord_ray.runtime.pickling.function_caches import CommandCache
 from concoord_ray.runtime.pickling.groups.group_picklers import CodeReferences, DataPickler, Mode, saving
@@ -32,6 +32,7 @@ from concoord_ray.runtime.pickling.python_types.dropped_attributes import contex
 from concoord_ray.runtime.pickling.state.probe_pickling import ProbeSeries, fault_of, pickle_contains
 from concoord_ray.runtime.pickling.state.state import Reduce
 from concoord_ray.runtime.pickling.user_code.user_code import Code, Library
+from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, deep_stack
 

@@ -27,8 +27,8 @@ from concoord_ray.interpreter.cpython.variable_uses import assigns_to_global, ch
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import user_defined_hash
-from concoord_ray.runtime.context import Effects
 from concoord_ray.runtime.coroutines.source import OLDER
+from concoord_ray.runtime.effects import Effects
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,

@@ -43,7 +43,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime import coroutines
-from concoord_ray.runtime.context import Alarm, Effects, Primitive, StoresTimes, Waiter
+from concoord_ray.runtime.effects import Effects
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
@@ -67,6 +67,7 @@ from concoord_ray.runtime.pickling.user_code.code_parts import NO_PART, Exports,
 from concoord_ray.runtime.pickling.user_code.user_code import Code, Library, StoredCode
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.pickling.values.unpickling import Factories, Unpickler
+from concoord_ray.runtime.primitives import Alarm, Primitive, StoresTimes, Waiter
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack
 

@@ -31,7 +31,8 @@ from concoord_ray.protocol.sandboxing import DEFAULT_SANDBOXING
 from concoord_ray.protocol.tags import stored
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.class_members import find_definition, user_defined_hash
-from concoord_ray.runtime.context import CallContext, Effects, Primitive, entered
+from concoord_ray.runtime.context import CallContext, entered
+from concoord_ray.runtime.effects import Effects
 from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON
 from concoord_ray.runtime.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
@@ -46,6 +47,7 @@ from concoord_ray.runtime.pickling.user_code.code_parts import (
     is_of_cache,
 )
 from concoord_ray.runtime.pickling.user_code.user_code import Code, state_in_code
+from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack

@@ -25,7 +25,6 @@ from typing import Any, NamedTuple, TypeVar
 from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import functions_in
-from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.coroutines.source import is_imported
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import FULL_BUDGET, digest
@@ -46,6 +45,7 @@ from concoord_ray.runtime.pickling.user_code.inner_values import (
 from concoord_ray.runtime.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import is_generator_manager
+from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import identity, type_name
 from concoord_ray.runtime.started_iterators import reduce_iterator
 

@@ -23,7 +23,8 @@ from concoord_ray.executor.state_machine.core.token_counter import TokenCounter
 from concoord_ray.protocol import commands
 from concoord_ray.protocol.commands import Call, Cancel, CancelResult, CloseSession, Command, Entry, OpenSession
 from concoord_ray.protocol.execution_marker import Marker
-from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current
+from concoord_ray.runtime.context import CallContext, current
+from concoord_ray.runtime.primitives import Primitive, Waiter
 from concoord_ray.runtime.waiting import PARKED, WaitQueue
 
 ACQUIRE = Call(1, "acquire", "", b"")

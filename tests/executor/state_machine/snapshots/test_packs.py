@@ -29,11 +29,11 @@ from concoord_ray.protocol.commands import About, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.sandboxing import Sandboxing
 from concoord_ray.protocol.snapshots import header
-from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import assign_number, number_of
 from concoord_ray.runtime.pickling.digests.object_settings import NO_SETTINGS_HISTORY
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import state_of
 from concoord_ray.runtime.pickling.user_code.user_code import Library
+from concoord_ray.runtime.primitives import Primitive
 from tests.executor.state_machine.log import Client, Log, calling, creation, result
 
 N_OBJECTS = 12
