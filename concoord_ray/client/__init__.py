@@ -4,7 +4,8 @@ The path of a call, from its caller to the leader:
 
 - ``client_thread``: ``Client``, the thread that makes the calls of a process, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
-- ``call_lifecycle``: ``CallTracker``, which sends, retries, cancels and acknowledges each call.
+- ``call_tracker``: ``CallTracker``, which has the unfinished calls. Its bases send and cancel them
+  (``call_lifecycle``), and handle their replies (``call_replies``).
 - ``call_order``: FIFO client order. ``calls_awaiting_refs``: calls whose ``ObjectRef`` arguments are not ready.
   ``pacing``: throttles a loop of calls, so that other threads do not wait long behind it.
 - ``request_retries``: retries a request until it is answered. ``leader_tracking``: finds the leader. Neither does I/O.

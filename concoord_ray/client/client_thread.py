@@ -34,8 +34,8 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.client import unreadable_items
-from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.call_sites import SourceLine, calling_line
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.calls import is_result
 from concoord_ray.client.fast_path import FastPath, in_background

@@ -21,7 +21,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.pending_call import MAY_SAVE, PARKS, PendingCall
 from concoord_ray.client.sleep_and_wake import HOLD_CPU_S

@@ -8,7 +8,6 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client.condition_wait_for import WaitFor
 from concoord_ray.client.context_managers import ContextManager, ForWith, MakeCall, Taking
 from concoord_ray.errors import (
     Quarantined,
@@ -45,6 +44,8 @@ class HandleBase(ContextManager):
             raise Quarantined(f"{self!r} is quarantined. Resume it, and then get it again with concoord.get(...).")
         if isinstance(declared, BlockCalls):
             return ForWith(self, name, declared)
-        from concoord_ray.client.watch import WatchMethod  # noqa: PLC0415  # It would slow every first call.
+        # These imports would slow every first call.
+        from concoord_ray.client.condition_wait_for import WaitFor  # noqa: PLC0415
+        from concoord_ray.client.watch import WatchMethod  # noqa: PLC0415
 
         return WaitFor(self) if isinstance(declared, WaitLoop) else WatchMethod(self)

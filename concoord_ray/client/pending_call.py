@@ -66,7 +66,7 @@ NO_RESULT = local_reply(result=None)
 
 
 class CallState(Enum):
-    """The state of a call. ``call_lifecycle.CallTracker`` makes the transitions::
+    """The state of a call. ``call_tracker.CallTracker`` makes the transitions::
 
         cannot be sent yet      refused without effect: overload, or an idle session has expired
           ┌──────▶ QUEUED ◀──────┐

@@ -1,6 +1,6 @@
 """The state of a client apart from its calls: its session, its gateway, and whether the ensemble still exists.
 
-``call_lifecycle.CallTracker`` adds the calls. The *gateway* is a per-node actor that resolves ``ObjectRef``s and
+``call_lifecycle`` adds the calls. The *gateway* is a per-node actor that resolves ``ObjectRef``s and
 detects the death of client processes. It also knows the leader, which saves a new process some round trips.
 """
 

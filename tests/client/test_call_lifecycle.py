@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.ended_tasks import IDLE_TICKS
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import (

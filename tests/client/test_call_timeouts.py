@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client import call_lifecycle, call_timeouts, session_connection
+from concoord_ray.client import call_lifecycle, call_replies, call_timeouts, call_tracker, session_connection
 from concoord_ray.client.pending_call import PARKS, PendingCall
 from concoord_ray.errors import CallCancelled, OutcomeUnknown
 from concoord_ray.protocol.client_messages import HeldUp
@@ -25,7 +25,7 @@ class Caller(Process):
     def __init__(self, sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = time.monotonic()
         self._timers: list[tuple[float, Callable[[], None]]] = []
-        for module in (call_lifecycle, call_timeouts, session_connection):
+        for module in (call_lifecycle, call_replies, call_timeouts, call_tracker, session_connection):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         monkeypatch.setattr(asyncio, "get_running_loop", lambda: self)
         super().__init__(sent, cancel_timeout_s=3.0)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import Encoded, portable, unpack
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from concoord_ray.client import gateway as gateway_module
-from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.request_retries import Failed

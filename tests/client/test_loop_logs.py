@@ -55,6 +55,7 @@ def loop_answers(client: Client) -> bool:
     [
         "asyncio.log",
         "concoord_ray.client.call_lifecycle",
+        "concoord_ray.client.call_tracker",
         "concoord_ray.client.loss_errors",
         "concoord_ray.on_ray.caller.awaited_refs",
         "concoord_ray.protocol.net.connection",

@@ -12,7 +12,7 @@ import itertools
 import random
 from collections.abc import Callable
 
-from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import Encoded, EncodedError, portable
 from concoord_ray.client.pending_call import AWAITS_LOSS, PendingCall
 from concoord_ray.client.request_retries import CallOutcome, Failed

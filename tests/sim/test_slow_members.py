@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.config import Config
