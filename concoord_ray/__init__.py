@@ -33,7 +33,7 @@ _MODULES = {
     "status": "api.ensembles.ensemble",
     "take_over": "api.ensembles.ensemble",
     "Handle": "on_ray.caller.handle",
-    "Method": "on_ray.caller.handle",
+    "Method": "on_ray.caller.methods",
     "proxy": "api.objects.proxies",
     "EnsembleStatus": "api.ensembles.health",
     "MemberStatus": "api.ensembles.health",

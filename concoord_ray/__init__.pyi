@@ -83,7 +83,7 @@ from concoord_ray.objects.values import Map as Map
 from concoord_ray.objects.values import Set as Set
 from concoord_ray.objects.work_queue import WorkQueue as WorkQueue
 from concoord_ray.on_ray.caller.handle import Handle as Handle
-from concoord_ray.on_ray.caller.handle import Method as Method
+from concoord_ray.on_ray.caller.methods import Method as Method
 from concoord_ray.protocol.changes import Change as Change
 from concoord_ray.protocol.changes import Watch as Watch
 from concoord_ray.protocol.deliveries import DeadLetter as DeadLetter

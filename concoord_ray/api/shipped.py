@@ -17,7 +17,8 @@ from concoord_ray.errors import NoSuchObject
 from concoord_ray.executor.outgoing.handles import StoredBlock, StoredHandle, block_with, leave_block
 from concoord_ray.inputs.durations import Duration
 from concoord_ray.inputs.quoting import quoted
-from concoord_ray.on_ray.caller.handle import Handle, Method
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.methods import Method
 from concoord_ray.protocol.commands import BlockCalls
 from concoord_ray.runtime.methods import FencedGrant
 

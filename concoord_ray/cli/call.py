@@ -18,7 +18,8 @@ from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, find_handl
 from concoord_ray.errors import ConcoordError, ConfigurationError, OutcomeUnknown
 from concoord_ray.inputs.text import BYTE_ORDER_MARK, check_no_carriage_return, trimmed
 from concoord_ray.logs import printable
-from concoord_ray.on_ray.caller.handle import Handle, Method
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.methods import Method
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.brief_repr import attributes_of, has_repr

@@ -42,7 +42,7 @@ event loop. A call's *outcome* is its reply, or the error with which it was aban
 
 **A call**, such as ``account.deposit(5)``, takes these steps:
 
-1. ``caller.handle`` makes it a command: object, method, pickled arguments, and the caller's name.
+1. ``caller.methods`` makes it a command: object, method, pickled arguments, and the caller's name.
 2. When ``call_order`` admits it, the ``CallTracker`` assigns it a seq in this process's session, and
    ``request_retries`` sends it to each new leader until it is answered. If no earlier call is ahead of it, a thread
    that blocks for it, also briefly in ``.remote()``, first tries to do the I/O itself (``fast_path``).

@@ -36,7 +36,7 @@ from ray.actor import ActorHandle, ActorMethod
 from concoord_ray.api.durable_map.map_workers import DIGEST_BYTES, classes_of_script
 from concoord_ray.api.shipped import MultiLock
 from concoord_ray.client.handle_base import HandleBase
-from concoord_ray.on_ray.caller.handle import Method
+from concoord_ray.on_ray.caller.methods import Method
 from concoord_ray.on_ray.caller.object_proxy import is_proxy
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import NEVER_SENT
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed

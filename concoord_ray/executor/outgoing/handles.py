@@ -297,7 +297,7 @@ def _running_caller(*, is_blocked: bool, in_block: bool = False, has_timeout: bo
 @stored("StoredMethod")
 @dataclass(slots=True, unsafe_hash=True)
 class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the hash.
-    """One method of a handle. ``caller.handle.Method`` describes it to users."""
+    """One method of a handle. ``caller.methods.Method`` describes it to users."""
 
     handle: StoredHandle
     name: str

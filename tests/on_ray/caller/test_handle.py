@@ -9,7 +9,8 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.objects import Counter, Map
-from concoord_ray.on_ray.caller.handle import Handle, Method
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.methods import Method
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.runtime.methods import method_flags
 from tests.executor.state_machine.log import calling

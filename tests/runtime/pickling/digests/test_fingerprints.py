@@ -128,8 +128,9 @@ def test_a_shared_part_is_hashed_once() -> None:
 
 def test_the_classes_of_methods_keep_the_names_that_stored_hashes_contain() -> None:
     """A handle's method may be an argument of a call with an idempotency key, or a global of a replicated class."""
-    names = {cls.__name__ for cls in vars(handle).values() if isinstance(cls, type) and issubclass(cls, handle.Method)}
-    assert names >= {"Method", "_GivingBack", "_Iter", "_WithSeveralRefs"}
+    for name in ("Method", "_GivingBack", "_Iter", "_WithSeveralRefs", "_SpreadContains", "_SpreadConfigure"):
+        cls = getattr(handle, name)
+        assert (cls.__module__, cls.__qualname__) == ("concoord_ray.on_ray.caller.handle", name)
 
 
 def test_a_fingerprint_is_the_one_that_the_last_release_has_stored() -> None:
