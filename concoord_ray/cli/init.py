@@ -41,23 +41,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "already; settings that contradict it are an error. What is not given here comes from the environment: "
         "CONCOORD_STORAGE, CONCOORD_SESSION_TTL_S, and so on for every setting.",
     )
-    for role, text in (
-        ("replicas", "all but one may die; "),
-        ("acceptors", "a minority may die; "),
-        ("registries", ""),
-    ):
-        parser.add_argument(f"--{role}", type=int, metavar="N", help=f"{text}default: {getattr(_DEFAULTS, role)}")
-    parser.add_argument(
-        "--placement",
-        help="a strategy of Ray's placement groups: SPREAD works on one machine, STRICT_SPREAD insists on a node for "
-        f"each acceptor and each replica; default: {_DEFAULTS.placement}",
-    )
-    parser.add_argument(
-        "--label-selector", metavar="SELECTOR", help="the nodes that may have members: JSON, or 'disk=ssd,zone=in(a,b)'"
-    )
-    parser.add_argument("--failure-domain", metavar="LABEL", help="spread the members over the values of this label")
-    parser.add_argument("--runtime-env", metavar="JSON", help="Ray's runtime environment for the members")
-    parser.add_argument("--ports", metavar="LOW-HIGH", help="where members listen; default: among Ray's worker ports")
+    _add_member_options(parser)
     parser.add_argument(
         "--storage",
         metavar="DIRECTORY",
@@ -92,6 +76,27 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     )
     add_settings(parser, "other settings")  # An option for each setting that has none above.
     add_negations(parser, *OPTIONAL_SETTINGS)
+
+
+def _add_member_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options for the number of members, and for where and how they run."""
+    for role, text in (
+        ("replicas", "all but one may die; "),
+        ("acceptors", "a minority may die; "),
+        ("registries", ""),
+    ):
+        parser.add_argument(f"--{role}", type=int, metavar="N", help=f"{text}default: {getattr(_DEFAULTS, role)}")
+    parser.add_argument(
+        "--placement",
+        help="a strategy of Ray's placement groups: SPREAD works on one machine, STRICT_SPREAD insists on a node for "
+        f"each acceptor and each replica; default: {_DEFAULTS.placement}",
+    )
+    parser.add_argument(
+        "--label-selector", metavar="SELECTOR", help="the nodes that may have members: JSON, or 'disk=ssd,zone=in(a,b)'"
+    )
+    parser.add_argument("--failure-domain", metavar="LABEL", help="spread the members over the values of this label")
+    parser.add_argument("--runtime-env", metavar="JSON", help="Ray's runtime environment for the members")
+    parser.add_argument("--ports", metavar="LOW-HIGH", help="where members listen; default: among Ray's worker ports")
 
 
 def _init(options: argparse.Namespace) -> int:
