@@ -80,7 +80,8 @@ class ResultKind(IntEnum):
     PLAIN = 4
 
 
-#: The beginning of an error's text, which is in logs, and so must not change. 1.0.0rc4 had another, and lost the value.
+#: The beginning of an error's text, which is in logs, and so must not change.
+#: Older logs have another text, after which the value is lost.
 TOO_LARGE_TO_AWAIT = "The result is too large to await"
 
 

@@ -2,5 +2,5 @@
 
 ``generator_results`` turns a generator that a method has returned into a result.
 ``proxy_calls`` implements the calls of ``concoord.proxy``.
-``stored_reads`` decides whether the read of a class from before 1.0.0rc5 needs the log.
+``stored_reads`` decides whether the read of a class without the flag ``NEEDS_LOG`` needs the log.
 """

@@ -1,4 +1,4 @@
-"""Decide whether a read that may change a value goes through the log, if its class is from before 1.0.0rc5.
+"""Decide whether a read that may change a value goes through the log, if its stored flags lack ``NEEDS_LOG``.
 
 Such a class's flags say whether a read saves a file, but not whether it connects or starts a program. In the log, every
 replica would do that, and so would every replay. So the reads of a class that names such I/O anywhere stay on the
