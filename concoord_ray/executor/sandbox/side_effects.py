@@ -23,6 +23,7 @@ from types import FrameType
 from typing import Any
 
 from concoord_ray.errors import NotDeterministic
+from concoord_ray.executor.sandbox.lazy_initializers import may_run_once
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch
 from concoord_ray.protocol.commands import MethodFlag, may_need_log
@@ -188,6 +189,9 @@ def _refuse_if_strict(call: CallContext, action: str) -> None:
     if not (
         action.startswith((_APPENDS, _CONNECTS, _STARTS_PROGRAM)) and call.effects.sandboxing(call.object_id).is_strict
     ):
+        return
+    # Replicas differ in whether they have run such a program already, so only some of them would raise.
+    if action.startswith(_STARTS_PROGRAM) and any(map(may_run_once, _frames_of_call())):
         return
     if not any(module.startswith(_NEVER_REFUSED) for module in _modules_of_call()):
         raise NotDeterministic(

@@ -9,7 +9,9 @@ import platform
 import socket
 import sqlite3
 import subprocess
+import sys
 import tempfile
+import types
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -91,6 +93,69 @@ def test_what_is_harmless_to_repeat_runs(tmp_path: Path, monkeypatch: pytest.Mon
     handle.do(log_to_file, tmp_path)
     handle.look(append_row, tmp_path)
     assert {"appends_at_import.py.cache", "whole", "log", "rows.csv"} <= {path.name for path in tmp_path.iterdir()}
+
+
+LIBRARY = """
+import functools, subprocess
+VERSION, VERSIONS = None, {}
+def ask(): return subprocess.check_output(["echo", "1.0"])
+@functools.cache
+def decorated(): return ask()
+def in_global():
+    global VERSION
+    if VERSION is None: VERSION = ask()
+def in_dict():
+    if "tool" not in VERSIONS: VERSIONS["tool"] = ask()
+def memoize(function, results={}):
+    def wrapper():
+        if not results: results[function] = function()
+    return wrapper
+in_closure = memoize(ask)
+def in_named_class():
+    if Tool.version is None: Tool.version = ask()
+class Tool:
+    version = None
+    @classmethod
+    def in_class(cls):
+        if cls.version is None: cls.version = ask()
+    def in_singleton(self):
+        if self.version is None: self.version = ask()
+    @staticmethod
+    @functools.cache
+    def static(): return ask()
+    @functools.cache
+    def method(self): return ask()
+    def run(self): self.output = ask()
+TOOL = Tool()
+"""
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+    """Return a function that evaluates an expression, in a method, among the globals of a fresh library."""
+    library = types.ModuleType("lazy_library")
+    exec(LIBRARY, vars(library))
+    monkeypatch.setitem(sys.modules, library.__name__, library)
+    handle = doer().remote()
+    return lambda text: handle.do(lambda _: eval(text, vars(sys.modules["lazy_library"])), tmp_path)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        *("decorated", "in_global", "in_dict", "in_closure", "in_named_class"),
+        *("Tool.in_class", "TOOL.in_singleton", "Tool.static", "TOOL.method"),
+    ],
+)
+def test_a_program_that_runs_once_per_process_is_not_refused(run: Callable[[str], None], call: str) -> None:
+    """A replica on which a read had run the program would not see it, and so would answer differently."""
+    run(f"{call}()")
+
+
+@pytest.mark.parametrize("call", ["ask", "Tool().run"])
+def test_a_program_that_runs_in_each_call_is_refused(run: Callable[[str], None], call: str) -> None:
+    with pytest.raises(concoord.NotDeterministic, match="starts the program"):
+        run(f"{call}()")
 
 
 def test_a_class_opts_out_at_its_creation_or_by_an_upgrade(tmp_path: Path) -> None:
