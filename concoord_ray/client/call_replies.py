@@ -296,7 +296,9 @@ class ReplyHandler(CallLifecycle):
             reply = call.outcome
             is_match = call.flags & ACQUIRES and isinstance(reply, Reply) and is_payload(reply.payload)
             if is_match and self._take_answered(call):
-                return call
+                if call.decide_item(goes_back=True):
+                    return call
+                self._answered[call] = None  # Another process has the call's ref, and may be able to read the item.
         return None
 
     def _take_answered(self, call: PendingCall) -> bool:

@@ -204,6 +204,11 @@ class PendingCall:
         about = self.about.about  # A container with ``with`` blocks, like a ``WorkQueue``, only lends its items.
         return bool(about.stores) and not about.in_caller
 
+    def decide_item(self, *, goes_back: bool) -> bool:
+        """Decide whether an acquired item goes back or stays in the call's ref. Return the first thread's decision."""
+        decision: bool = vars(self).setdefault("_item_goes_back", goes_back)
+        return decision
+
     def may_have_run(self, requests: RequestSender) -> bool:
         """Return whether a leader may have executed the call, as sent by the fast path or by ``requests``."""
         entry = self.entry

@@ -3,6 +3,9 @@
 That needs a call whose reply is not acknowledged yet. The item of a ``.remote()`` call is unpickled only when its ref
 is read, perhaps by another process that has the item's library. So that acknowledgement waits for ``READ_WITHIN_S``.
 After that the item stays in its ref.
+
+An item must not be both in the queue and with another process. So it stays in a ref that was passed on, and a ref whose
+item has gone back cannot be passed on. Ray Client does not report that a ref is passed on.
 """
 
 from __future__ import annotations

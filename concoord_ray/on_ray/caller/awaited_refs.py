@@ -43,6 +43,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.gathered_calls import find_gather
 from concoord_ray.client.pending_call import ACQUIRES, PendingCall
 from concoord_ray.client.sleep_and_wake import waker_of
+from concoord_ray.errors import UnreadableValue
 from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
 from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs
 from concoord_ray.protocol.client_messages import Reply
@@ -61,6 +62,10 @@ _CANCELLED = (
     "An await of this ref was cancelled, as by asyncio.wait_for or a failed gather, and that has cancelled its call. "
     "To await the ref again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds). The call then goes "
     "on, so what it takes is lost unless you do read the ref."
+)
+_GONE_BACK = (
+    "This process could not unpickle the item of this ref, so the item has gone back to its queue, and the ref cannot "
+    "be passed on. Call get again, and pass that ref on without reading it."
 )
 _NOT_CONSUMED = (
     "The result of %s.remote() has waited for %g s, because the event loop that awaits it is blocked or stopped. "
@@ -409,6 +414,10 @@ class AwaitedRef(CancellableAwait, RefAlias):
         self._awaits = {}
 
     @override
+    def on_passed(self) -> None:
+        _keep_item_in_ref(self._result.call)
+
+    @override
     def _await_result(self) -> Generator[Any, None, Any]:
         may_consume = yield from self._result.wait(self._on_gather_end)
         return self._result.call.result() if may_consume else (yield from self.original.__await__())
@@ -446,6 +455,26 @@ class AnsweredRef(RefAlias):
             if not isinstance(result, ray.exceptions.RayError):  # Ray raises these even if a method returns them.
                 return result
         return (yield from self.original.__await__())
+
+
+class ItemRef(RefAlias):
+    """A resolved ref of an acquire whose pickled item may yet prove unreadable (``client.unreadable_items``)."""
+
+    __slots__ = ("_call",)
+
+    def __init__(self, ref: ray.ObjectRef[Any], call: PendingCall) -> None:
+        super().__init__(ref)
+        self._call = call
+
+    @override
+    def on_passed(self) -> None:
+        _keep_item_in_ref(self._call)
+
+
+def _keep_item_in_ref(call: PendingCall) -> None:
+    """Prevent a call's item from going back to its queue. Raises UnreadableValue if it has gone back already."""
+    if call.decide_item(goes_back=False):
+        raise UnreadableValue(_GONE_BACK)
 
 
 class GrantRef(AwaitedRef):

@@ -49,6 +49,7 @@ from concoord_ray.on_ray.caller.awaited_refs import (
     AwaitedResult,
     CancellableAwait,
     GrantRef,
+    ItemRef,
     extend_grace,
 )
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
@@ -57,7 +58,7 @@ from concoord_ray.on_ray.caller.reference_counting import token_for
 from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs
 from concoord_ray.on_ray.ray_private.worker import is_ray_client, is_worker
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
+from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag, Outcome
 from concoord_ray.protocol.outgoing import keys_in
 from concoord_ray.runtime.pickling.references import mentions_objects
 
@@ -237,6 +238,8 @@ def _start_with_cheapest_ref(
         ref = connection.taskless_refs.ready(_value_of(call))
         finished()
         call.is_received = True  # The caller has the result, so any grant must not be undone.
+        if call.flags & _ACQUIRES and getattr(call.outcome, "outcome", None) is Outcome.VALUE:
+            return ItemRef(ref, call)
         return ref
     return by_gateway(connection, call, finished)
 

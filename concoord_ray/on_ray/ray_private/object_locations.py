@@ -33,6 +33,7 @@ def location_of(ref: Any) -> ObjectLocation:
     """
     core = _core_worker()
     if isinstance(ref, RefAlias):
+        ref.on_passed()
         ref = ref.shared()
     if type(ref) is ReadyRef:
         return ObjectLocation(cluster_of(current_job()), *ref._parts)

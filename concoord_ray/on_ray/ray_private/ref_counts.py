@@ -124,7 +124,19 @@ class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
         """Return the ref that other processes get in place of this alias."""
         return self.original
 
+    def on_passed(self) -> None:
+        """A hook that runs before another process gets the ref, and may raise to prevent that."""
+
+    def call_site(self) -> Any:
+        """Ray calls this for a top-level argument of a task, which it does not pickle.
+
+        If Ray's internals change: an item that this process cannot unpickle may reach both a task and its queue.
+        """
+        self.on_passed()
+        return super().call_site()
+
     def __reduce__(self) -> tuple[Any, ...]:
+        self.on_passed()
         return operator.getitem, ((self.shared(),), 0)  # A process without this package can load that.
 
     def __eq__(self, other: object) -> bool:

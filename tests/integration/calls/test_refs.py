@@ -216,3 +216,34 @@ def test_a_call_leaves_the_queue_at_its_timeout(call: Call) -> None:
     assert isinstance(raised.value, TimeoutError)
     semaphore.release()
     assert semaphore.acquire(blocking=False) is True
+
+
+@pytest.mark.parametrize("wait_s", [0, 30], ids=["gateway", "taskless"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_an_unreadable_item_is_either_in_its_queue_or_with_a_task(wait_s: float, is_nested: bool) -> None:
+    def load(pid: int) -> str:
+        if pid == os.getpid():
+            raise ImportError("The driver lacks the library.")
+        return "job"
+
+    class Job:
+        def __reduce__(self) -> Any:
+            return load, (os.getpid(),)
+
+    read = ray.remote(lambda item: ray.get(item[0]) if is_nested else item)
+    jobs: Any = concoord.Queue.remote()
+    jobs.put(Job())
+    with (
+        patch("concoord_ray.on_ray.caller.object_refs._WAIT_FOR_GRANT_S", wait_s),
+        patch("concoord_ray.client.call_replies.READ_WITHIN_S", 600),
+    ):
+        returned = jobs.get.remote()
+        with pytest.raises(ray.exceptions.RaySystemError, match="goes back"):
+            ray.get(returned, timeout=60)
+        with pytest.raises(concoord.UnreadableValue, match="has gone back"):
+            read.remote([returned] if is_nested else returned)
+        passed = jobs.get.remote()
+        assert ray.get(read.remote([passed] if is_nested else passed), timeout=60) == "job"
+        with pytest.raises(ray.exceptions.RaySystemError, match="Do not repeat"):
+            ray.get(passed, timeout=60)
+    assert jobs.qsize() == 0

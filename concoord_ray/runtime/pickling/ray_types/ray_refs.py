@@ -25,6 +25,7 @@ _OBJECT_REFS = frozenset(
         "AnsweredRef",
         "AwaitedRef",
         "GrantRef",
+        "ItemRef",
         "ReadyRef",
         "LocalRef",
         "LocalAwaitedRef",
