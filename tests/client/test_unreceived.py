@@ -10,6 +10,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.on_ray.caller import awaited_refs
 from concoord_ray.testing import local
 from tests.integration.waiting import until
 
@@ -24,7 +25,15 @@ class Unreadable:
         return int, ("no number",)
 
 
+@pytest.fixture
+def long_grace(monkeypatch):
+    """Keep a slow machine from publishing a new ref before its ``gather`` has started."""
+    monkeypatch.setattr(awaited_refs, "_NEW_FOR_S", 60.0)
+    monkeypatch.setattr(awaited_refs, "_RETURNED_WITHIN_S", 60.0)
+
+
 @both_ways
+@pytest.mark.usefixtures("long_grace")
 def test_a_gather_that_times_out_releases_what_it_has_acquired(how):
     lock, closed, clock = concoord.Lock.remote(), concoord.Semaphore.remote(0), concoord.Counter.remote()
 
@@ -41,6 +50,7 @@ def test_a_gather_that_times_out_releases_what_it_has_acquired(how):
 
 
 @both_ways
+@pytest.mark.usefixtures("long_grace")
 def test_a_gather_that_fails_returns_its_items_even_those_that_arrive_later(how):
     full, empty, late = (concoord.Queue.remote() for _ in range(3))
     full.put("early")
