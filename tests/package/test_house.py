@@ -1,10 +1,11 @@
-"""Rules that linters cannot check: the core is deterministic, one module each uses the private names of Ray and of
-cloudpickle, no file names a machine.
+"""Rules that linters cannot check: the core is deterministic, one place each knows the internals of Ray, of cloudpickle
+and of CPython, no file names a machine.
 """
 
 from __future__ import annotations
 
 import ast
+import dis
 import gc
 import inspect
 import re
@@ -23,6 +24,11 @@ CORE = {"objects", "outgoing", "paxos", "protocol", "replication", "runtime", "s
 NOT_CORE = {"api", "coroutines", "net"}
 #: Attributes that lead from Ray's public objects to its private ones.
 INSIDES_OF_RAY = {"core_worker", "gcs_client", "global_worker", "_on_completed"}
+#: Modules and attributes by which code reads bytecode, or reaches into an object's memory.
+INSIDES_OF_CPYTHON = {
+    *("dis", "opcode", "co_code", "co_exceptiontable", "opname", "argval"),
+    *("pythonapi", "py_object", "__basicsize__", "__itemsize__"),
+}
 #: Absolute paths of one machine, and package registries.
 PLACES = re.compile(
     r"(?<![\w.~$<}])/(?:root|work|home/\w|Users/\w|tmp/\w|opt/(?!homebrew)\w)[\w/.-]*"
@@ -93,6 +99,25 @@ def test_one_folder_uses_private_attributes_of_ray(nodes: Nodes) -> None:
         if isinstance(node, ast.Attribute) and node.attr in INSIDES_OF_RAY
     }
     assert {Path(user).parent.name for user in users} == {"ray_private"}
+
+
+def knows_cpython(node: ast.AST) -> bool:
+    """Return whether a node names an instruction, or one of ``INSIDES_OF_CPYTHON``."""
+    if isinstance(node, ast.Constant):
+        return node.value in dis.opmap and "_" in str(node.value)
+    if isinstance(node, ast.Attribute):
+        return node.attr in INSIDES_OF_CPYTHON - {"opcode"}  # A DNS message has one too.
+    return isinstance(node, ast.Import) and any(alias.name in INSIDES_OF_CPYTHON for alias in node.names)
+
+
+def test_one_folder_knows_the_bytecode_and_the_memory_layouts_of_cpython(nodes: Nodes) -> None:
+    users = {where.partition(":")[0] for where, node in nodes if knows_cpython(node)}
+    assert {user for user in users if Path(user).parent.name != "cpython"} == {
+        "concoord_ray/runtime/coroutines/asyncio_private.py",  # A part of the compiler of async methods.
+        "concoord_ray/runtime/hash_numbers.py",
+    }
+    for breach in ("import dis", "op == 'LOAD_GLOBAL'", "code.co_code", "id(x) + object.__basicsize__"):
+        assert any(map(knows_cpython, ast.walk(ast.parse(breach))))
 
 
 def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from concoord_ray.api.class_checks.data_flow import (
+from concoord_ray.api.class_checks.mutations import changed_value
+from concoord_ray.interpreter.cpython.data_flow import (
     BARE_CALL,
     CALL,
     CALLS,
@@ -19,7 +20,6 @@ from concoord_ray.api.class_checks.data_flow import (
     Root,
     Value,
 )
-from concoord_ray.api.class_checks.mutations import changed_value
 
 _ASSIGNMENTS = Action.SET_VARIABLE, Action.SET_ATTRIBUTE
 #: The methods with which a bounded memo makes room.

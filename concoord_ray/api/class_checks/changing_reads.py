@@ -11,9 +11,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 from types import FunctionType, ModuleType
 
-from concoord_ray.api.class_checks.data_flow import BARE_CALL, CALLS, Action, Operation, Root, Value, operations_of
 from concoord_ray.api.class_checks.mutations import changed_value
 from concoord_ray.interpreter.cpython.code_objects import nested_code
+from concoord_ray.interpreter.cpython.data_flow import BARE_CALL, CALLS, Action, Operation, Root, Value, operations_of
 from concoord_ray.runtime.class_members import find_definition, functions_in
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 

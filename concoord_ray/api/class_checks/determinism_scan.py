@@ -12,14 +12,12 @@ instruction, and its *value* is the object that it loads, or None if unknown. ``
 from __future__ import annotations
 
 import builtins
-import dis
 import inspect
 import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping
 from enum import Enum
-from itertools import pairwise
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -41,6 +39,7 @@ from concoord_ray.api.class_checks.determinism_rules import (
 from concoord_ray.api.class_checks.library_classes import authors_module
 from concoord_ray.api.class_checks.references import AbstractFrame, Callee, OwnInstance, bind, frame_of
 from concoord_ray.api.class_checks.shared_state import SharedStateSearch
+from concoord_ray.interpreter.cpython.instructions import ATTRIBUTE_LOADS, LOADS, Instruction, Instructions, Op
 from concoord_ray.protocol.commands import MethodFlag, any_has
 from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.class_members import find_definition, functions_in
@@ -56,7 +55,6 @@ _MAX_FUNCTIONS = 300
 #: Modules with lazily loaded attributes that the check may load. In all other modules it sees only the attributes that
 #: are loaded already, since loading is slow.
 _LAZY = ("concoord_ray", "concurrent.futures")
-_LOAD_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD")
 
 
 class Finding(NamedTuple):
@@ -109,15 +107,6 @@ def does_io(cls: type, method: str) -> bool:
     scan = _ClassScan(cls, {})
     scan.read_method(method)
     return any(finding.rule is INPUT_OR_OUTPUT for finding in scan.findings.values())
-
-
-def called_names(code: CodeType) -> Iterator[str]:
-    """Yield the last part of each name that some bytecode calls, such as "save" for ``np.save(...)``."""
-    instructions = list(dis.get_instructions(code))
-    for step, following in pairwise(_simplified_instructions(code)):
-        is_name = step.op.startswith(("LOAD_GLOBAL", "LOAD_FAST", "LOAD_DEREF", *_LOAD_ATTRIBUTE))
-        if is_name and _find_call(instructions, step, following) is not None:
-            yield step.argument
 
 
 def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
@@ -262,16 +251,16 @@ class _FunctionScan:
         self._imported: ModuleType | None = None
         #: The values of the steps so far. Two entries of padding let checks always look back two steps.
         self._values: list[Any] = [None, None]
-        self._instructions = list(dis.get_instructions(code))
+        self._instructions = Instructions(code)
         #: Stand-ins for the results of ``Path()``, ``type(self)`` and ``decimal.getcontext()``, by the call's offset.
         self._results: dict[int, _Instance] = {}
 
     def read(self) -> None:
         """Check the function, and then the functions nested in it."""
-        steps = list(_simplified_instructions(self._code))
+        steps = self._instructions.steps
         for step, following in zip(steps, [*steps[1:], steps[-1]], strict=True):
             value = self._value_of(step)
-            if step.op.startswith("LOAD"):
+            if step.op in LOADS:
                 self._check_value(value, step, following)
             self._check_assignment(step, following)
             self._check_remote(step)  # Reports ``self.method.remote``, which fails: ``self`` is not a handle.
@@ -281,29 +270,29 @@ class _FunctionScan:
                 outer = {name: self._variables.get(name) for name in inner.co_freevars}  # Its closure's values.
                 _FunctionScan(self._scan, inner, self._globals, outer).read()
 
-    def _value_of(self, step: _Instruction) -> Any:
+    def _value_of(self, step: Instruction) -> Any:
         """Return the object that an instruction leaves on the stack, or None if unknown. Track local variables."""
         name = step.argument
-        if step.op in ("LOAD_GLOBAL", "LOAD_DEREF") and self._names_checked_class(name):
+        if step.op in (Op.LOAD_GLOBAL, Op.LOAD_CELL) and self._names_checked_class(name):
             return _CHECKED_CLASS
-        if step.op in ("LOAD_GLOBAL", "LOAD_NAME"):
+        if step.op in (Op.LOAD_GLOBAL, Op.LOAD_NAME):
             return self._globals.get(name, getattr(builtins, name, None))
-        if step.op.startswith(("LOAD_FAST", "LOAD_DEREF")):
+        if step.op in (Op.LOAD_LOCAL, Op.LOAD_CELL):
             return self._variables.get(name)
-        if step.op in _LOAD_ATTRIBUTE:
+        if step.op in ATTRIBUTE_LOADS:
             return self._attribute(self._values[-1], name)
-        if step.op == "LOAD_SUPER_ATTR":
+        if step.op is Op.LOAD_FROM_SUPER:
             return self._attribute(self._super(), name)
-        if step.op.startswith("CALL") and self._values[-1] is super:  # ``super()`` before Python 3.12.
+        if step.op is Op.CALL and self._values[-1] is super:  # ``super()`` before Python 3.12.
             return self._super()
         if step.offset in self._results:  # As in ``Path(name).read_text()``.
             return self._results[step.offset]
-        if step.op == "IMPORT_NAME":
+        if step.op is Op.IMPORT_MODULE:
             self._imported = sys.modules.get(name)
             return sys.modules.get(name.partition(".")[0])  # ``import a.b`` binds ``a``.
-        if step.op == "IMPORT_FROM":
+        if step.op is Op.IMPORT_FROM:
             return self._attribute(self._imported, name)
-        if step.op in ("STORE_FAST", "STORE_DEREF"):
+        if step.op is Op.STORE_VARIABLE:
             self._variables[name] = self._values[-1]
         return None
 
@@ -345,20 +334,20 @@ class _FunctionScan:
             return None
         return _Instance(instance.cls, instance.mro[instance.mro.index(defining_class) + 1 :])
 
-    def _check_value(self, value: Any, step: _Instruction, following: _Instruction) -> None:
+    def _check_value(self, value: Any, step: Instruction, following: Instruction) -> None:
         """Check a loaded value against the rules, and scan its code if it is user-defined."""
         if value is os.environ:  # The only denylisted object that is used without a call.
             self._check_denylist(value, step)
-        elif following.op == "IS_OP" and _is_copied_constant(value):
+        elif following.op is Op.IS and _is_copied_constant(value):
             self._report(step, f"is {step.argument}", SAME_CONSTANT)  # A snapshot copies a str, float or tuple.
         elif callable(value) or isinstance(value, classmethod):
             if callable(value) and not isinstance(value, type):  # A class is scanned only where it is called.
                 self._scan.read(value, None)
-            call_offset = _find_call(self._instructions, step, following)
+            call_offset = self._instructions.find_call(step, following)
             if call_offset is not None:
                 self._check_call(value, call_offset, step, following)
 
-    def _check_call(self, called: Any, call_offset: int, step: _Instruction, following: _Instruction) -> None:
+    def _check_call(self, called: Any, call_offset: int, step: Instruction, following: Instruction) -> None:
         """Check a function or class that ``step`` has loaded, and that the instruction at ``call_offset`` calls.
 
         Scan a called class's constructor, record call results that can be resolved later, and report denylisted calls.
@@ -366,7 +355,11 @@ class _FunctionScan:
         """
         if called is Path:
             self._results[call_offset] = _Instance(Path, Path.__mro__)
-        if called is type and following.op != "LOAD_CONST" and self._is_self(self._variables.get(following.argument)):
+        if (
+            called is type
+            and following.op is not Op.LOAD_CONSTANT
+            and self._is_self(self._variables.get(following.argument))
+        ):
             self._results[call_offset] = _CHECKED_CLASS  # ``type(self)``.
         if isinstance(called, type):
             for name in ("__new__", "__init__"):
@@ -375,21 +368,20 @@ class _FunctionScan:
         if entry is not None and entry.code_text == "decimal.getcontext()":
             self._results[call_offset] = _DECIMAL_CONTEXT  # Only an assignment to it is reported, later.
         elif entry is not None and entry.rule is GRAD_MODE:
-            after_call = next(later for later in self._instructions if later.offset > call_offset)
-            if after_call.opname == "POP_TOP":  # The result is unused, so no ``with`` restores the setting.
+            if self._instructions.drops_result(call_offset):  # So no ``with`` restores the setting.
                 self._check_denylist(called, step)
         elif entry is None or entry.code_text != "sqlite3.connect()" or not self._is_in_memory(following):
             self._check_denylist(called, step)
-        is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")
+        is_given_now = following.op is Op.LOAD_CONSTANT and following.argument in ("now", "today")
         if step.argument == "datetime64" and is_given_now:
             self._report(step, f"numpy.datetime64({following.argument!r})", NUMPYS_CLOCK)
 
-    def _is_in_memory(self, argument: _Instruction) -> bool:
+    def _is_in_memory(self, argument: Instruction) -> bool:
         """Return whether an instruction loads the name of SQLite's private database in memory."""
-        name = self._globals.get(argument.argument) if argument.op == "LOAD_GLOBAL" else argument.argument
+        name = self._globals.get(argument.argument) if argument.op is Op.LOAD_GLOBAL else argument.argument
         return type(name) is str and name == ":memory:"
 
-    def _check_denylist(self, value: Any, step: _Instruction) -> None:
+    def _check_denylist(self, value: Any, step: Instruction) -> None:
         entry = self._scan.denylist.get(id(value))
         if entry is None or entry.rule is None:
             return
@@ -397,102 +389,38 @@ class _FunctionScan:
             return
         self._report(step, entry.code_text, entry.rule)
 
-    def _check_assignment(self, step: _Instruction, following: _Instruction) -> None:
+    def _check_assignment(self, step: Instruction, following: Instruction) -> None:
         """Report a write to state outside the object: to a global, or to an attribute of a class, module or global."""
         stored, owner = self._values[-2:]  # ``owner.x = stored`` loads these two just before its store.
-        if step.op == "STORE_GLOBAL":
+        if step.op is Op.STORE_GLOBAL:
             self._report(step, f"global {step.argument}", OUTSIDE_STATE)
-        elif step.op == "STORE_ATTR":
+        elif step.op is Op.STORE_ATTRIBUTE:
             if step.argument == "__dict__" and stored is not None and owner is not _DECIMAL_CONTEXT:
                 # Passing such an object as an argument or result makes separate copies of its attributes and the dict.
                 self._report(step, "__dict__ = ...", SHARED_DICT)
             else:
                 self._check_changed_attribute(owner, step.argument, step)
-        elif step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR":  # As in ``Shop.sold += 1``.
+        elif step.op is Op.COPY and following.op is Op.LOAD_ATTRIBUTE:  # As in ``Shop.sold += 1``.
             self._check_changed_attribute(owner, following.argument, step)
 
-    def _check_changed_attribute(self, owner: Any, attribute: str, step: _Instruction) -> None:
+    def _check_changed_attribute(self, owner: Any, attribute: str, step: Instruction) -> None:
         if owner is _DECIMAL_CONTEXT:
             if not self._code.co_flags & inspect.CO_COROUTINE:  # A task has its own context, as in asyncio.
                 self._report(step, "decimal.getcontext()", PROCESS_SETTING)
         elif owner is not None and type(owner) is not _Instance:  # A class, a module or a global's value.
             self._report(step, f".{attribute} = ...", OUTSIDE_STATE)
 
-    def _check_remote(self, step: _Instruction) -> None:
+    def _check_remote(self, step: Instruction) -> None:
         """Report ``self.method.remote``."""
         receiver, method = self._values[-2:]
         is_own_method = type(receiver) is _Instance and type(method) is FunctionType and not hasattr(method, "remote")
-        if step.op in _LOAD_ATTRIBUTE and step.argument == "remote" and is_own_method:
+        if step.op in ATTRIBUTE_LOADS and step.argument == "remote" and is_own_method:
             self._report(step, f"self.{method.__name__}.remote()", REMOTE_CALL)
 
-    def _report(self, step: _Instruction, code_text: str, rule: Rule) -> None:
+    def _report(self, step: Instruction, code_text: str, rule: Rule) -> None:
         self._scan.report(self._code.co_filename, step.line, code_text, rule)
 
 
 def _is_copied_constant(value: Any) -> bool:
     """Return whether loading a snapshot replaces this constant by an equal copy, which breaks ``is`` comparisons."""
     return issubclass(type(value), (str, float, tuple)) and not issubclass(type(value), (Enum, _Instance))
-
-
-class _Instruction(NamedTuple):
-    """One instruction of bytecode."""
-
-    op: str
-    argument: Any
-    line: int
-    offset: int
-
-
-def _simplified_instructions(code: CodeType) -> Iterator[_Instruction]:
-    """Yield the instructions that matter here, in the form that all supported versions of Python have in common."""
-    lines = dict(dis.findlinestarts(code))
-    line = code.co_firstlineno
-    for instruction in dis.get_instructions(code):
-        line = lines.get(instruction.offset) or line
-        op = instruction.opname.replace("_BORROW", "")  # Python 3.14's variant of LOAD_FAST.
-        if "FAST" in op and isinstance(instruction.argval, tuple):  # Two in one, such as STORE_FAST_LOAD_FAST.
-            for half, name in zip(op.split("FAST")[:2], instruction.argval, strict=True):
-                yield _Instruction(f"{half.lstrip('_')}FAST", name, line, instruction.offset)
-        elif op == "LOAD_ATTR" and "NULL|self" in instruction.argrepr:  # How Python 3.12 and later load a method.
-            yield _Instruction("LOAD_METHOD", instruction.argval, line, instruction.offset)
-        elif op not in ("EXTENDED_ARG", "PRECALL", "PUSH_NULL"):
-            yield _Instruction(op, instruction.argval, line, instruction.offset)
-
-
-def _find_call(instructions: list[dis.Instruction], step: _Instruction, following: _Instruction) -> int | None:
-    """Return the offset of the instruction that calls what ``step`` has loaded, or None if nothing does."""
-    if following.op in _LOAD_ATTRIBUTE:  # The name continues, as in ``Path.home``.
-        return None
-    if following.offset == step.offset:  # Python joins two loads only if the first value is not called.
-        return None
-    return _offset_of_call(instructions, step.offset)
-
-
-def _offset_of_call(instructions: list[dis.Instruction], loaded_at: int) -> int | None:
-    """Return the offset of the instruction that calls the value loaded at ``loaded_at``, or None if it is not called.
-
-    This counts the values above it on the stack, until an instruction pops it as the callee, or as something else.
-    """
-    n_above = 0
-    next_offset = loaded_at + 1
-    for instruction in instructions:
-        op = instruction.opname
-        if instruction.offset < next_offset or op == "PRECALL":
-            continue
-        # Every jump is taken, so that only one branch of a conditional expression counts.
-        is_jump = instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs
-        if is_jump:
-            next_offset = instruction.argval
-        if op == "CALL":  # Python 3.11 splits a call's stack effect with PRECALL, so compute all of it here.
-            n_above -= instruction.argval + 1
-        else:
-            n_above += dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump)
-        # This call has consumed the value. The value was the callee, unless the call popped further, as for an
-        # argument.
-        if op.startswith("CALL") and "INTRINSIC" not in op and n_above <= 0:
-            # A call also pops a stack slot for ``self``, except for a plain function call in Python 3.10.
-            has_self = sys.version_info >= (3, 11) or op == "CALL_METHOD"
-            return instruction.offset if n_above >= (-1 if has_self else 0) else None
-        if n_above < 0:  # Something other than a call has consumed the value.
-            break
-    return None

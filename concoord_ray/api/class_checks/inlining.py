@@ -7,8 +7,8 @@ from functools import partial
 from types import FunctionType
 from typing import NamedTuple
 
-from concoord_ray.api.class_checks.data_flow import BARE_CALL, CALL, CALLS, Action, Operation, Root, Value
 from concoord_ray.api.class_checks.references import AbstractFrame, Callee, Resolver
+from concoord_ray.interpreter.cpython.data_flow import BARE_CALL, CALL, CALLS, Action, Operation, Root, Value
 
 #: Helpers are followed this many calls deep.
 _DEPTH = 3

@@ -13,7 +13,6 @@ from collections.abc import Iterable
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from concoord_ray.api.class_checks.data_flow import Action, Operation
 from concoord_ray.api.class_checks.mutations import changed_value
 from concoord_ray.api.class_checks.references import (
     CONTAINERS,
@@ -26,6 +25,7 @@ from concoord_ray.api.class_checks.references import (
     bind,
     frame_of,
 )
+from concoord_ray.interpreter.cpython.data_flow import Action, Operation
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import find_definition

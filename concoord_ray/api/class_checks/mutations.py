@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from concoord_ray.api.class_checks.data_flow import Action, Operation, Value
+from concoord_ray.interpreter.cpython.data_flow import Action, Operation, Value
 
 #: The methods that change a container.
 _CHANGING_METHODS = re.compile(

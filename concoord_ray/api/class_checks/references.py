@@ -1,4 +1,4 @@
-"""Resolve the expressions of ``data_flow`` to the globals, class attributes and defaults that they refer to.
+"""Resolve the expressions of ``cpython.data_flow`` to the globals, class attributes and defaults that they refer to.
 
 Nothing runs. An expression resolves to a ``SharedVariable``, to an ``OwnInstance`` such as ``self``, to a ``Callee``,
 to ``GIVEN``, or to None if any of that is in doubt. So ``self.items`` is the class's attribute only if no code assigns
@@ -15,8 +15,8 @@ from itertools import islice
 from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-from concoord_ray.api.class_checks.data_flow import CALL, CALLS, ITEM, Action, Operation, Root, Value, operations_of
 from concoord_ray.interpreter.cpython.code_objects import nested_code
+from concoord_ray.interpreter.cpython.data_flow import CALL, CALLS, ITEM, Action, Operation, Root, Value, operations_of
 from concoord_ray.runtime.class_members import find_definition, functions_in, without_additions
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 

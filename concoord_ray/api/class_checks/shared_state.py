@@ -12,10 +12,10 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray.api.class_checks.cache_patterns import maintains_cache, resets_cache
-from concoord_ray.api.class_checks.data_flow import Action, Operation, Root
 from concoord_ray.api.class_checks.inlining import inline_helpers
 from concoord_ray.api.class_checks.mutations import changed_value
 from concoord_ray.api.class_checks.references import CONTAINERS, AbstractFrame, Resolver, SharedVariable
+from concoord_ray.interpreter.cpython.data_flow import Action, Operation, Root
 
 #: The search enters at most this many frames for one class.
 _MAX_FRAMES = 1000

@@ -20,8 +20,9 @@ from collections.abc import Mapping
 from types import BuiltinFunctionType, FunctionType
 
 from concoord_ray.api.class_checks.changing_reads import changes_self, has_growing_lookups, may_change
-from concoord_ray.api.class_checks.determinism_scan import called_names, does_io
+from concoord_ray.api.class_checks.determinism_scan import does_io
 from concoord_ray.interpreter.cpython.code_objects import nested_code
+from concoord_ray.interpreter.cpython.instructions import called_names
 from concoord_ray.protocol.commands import MethodFlag, may_need_log
 from concoord_ray.runtime.class_members import find_definition, functions_in, is_builtin, without_additions
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
