@@ -16,13 +16,6 @@ _Found = TypeVar("_Found")
 _Function = TypeVar("_Function")
 _added_methods: set[Any] = set()
 _caches_by_class: list[Any] = []
-#: wrapt's function proxies. Replicas get each as a plain ``FunctionWrapper``, since the extras do not affect calls.
-_WRAPT_TYPES = (
-    "FunctionWrapper",
-    "_AdapterFunctionWrapper",  # A signature.
-    "_SynchronizedFunctionWrapper",  # ``with`` over the function itself.
-    "_DeprecatedFunctionWrapper",  # Pickling by name, for the library Deprecated.
-)
 
 
 class OnClass:
@@ -124,16 +117,6 @@ def functions_in(obj: Any) -> Iterator[FunctionType]:
         if wrapped is not None and wrapped is not obj:
             yield from functions_in(wrapped)
         yield obj
-
-
-def is_function_proxy(kind: type) -> bool:
-    """Return whether this is the type of a function with a decorator that is built on wrapt."""
-    return kind.__name__ in _WRAPT_TYPES and hasattr(kind, "_self_wrapper")
-
-
-def proxy_parts(proxy: Any) -> list[Any]:
-    """Return the arguments from which wrapt has built a function proxy."""
-    return [proxy.__wrapped__, proxy._self_wrapper, proxy._self_enabled]
 
 
 def user_defined_attribute(cls: type, name: str) -> Any:

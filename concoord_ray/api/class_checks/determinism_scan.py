@@ -43,6 +43,7 @@ from concoord_ray.interpreter.cpython.instructions import ATTRIBUTE_LOADS, LOADS
 from concoord_ray.protocol.commands import MethodFlag, any_has
 from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.known_tools import is_checked_by_typeguard
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
 
@@ -385,7 +386,7 @@ class _FunctionScan:
         entry = self._scan.denylist.get(id(value))
         if entry is None or entry.rule is None:
             return
-        if value is globals and "TypeCheckMemo" in self._code.co_varnames + self._code.co_names:  # typeguard's call.
+        if value is globals and is_checked_by_typeguard(self._code):
             return
         self._report(step, entry.code_text, entry.rule)
 

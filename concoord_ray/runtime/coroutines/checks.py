@@ -10,7 +10,6 @@ import ast
 import asyncio
 import gc
 import linecache
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, FunctionType
 
@@ -32,18 +31,10 @@ from concoord_ray.runtime.coroutines.source import (
     read_source,
 )
 from concoord_ray.runtime.coroutines.syntax import Unsupported, nodes_in_scope
+from concoord_ray.runtime.known_tools import is_async_cache, rewriter_of
 
 _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
-#: Tools that rewrite functions: a telltale substring of a name in their bytecode, mapped to the tool and the remedy.
-_REWRITERS = {
-    "beartype": ("beartype", "To exempt the method, put @typing.no_type_check directly above its def"),
-    "TypeCheckMemo": (
-        "typeguard",
-        "Remove @typechecked from the method and its class; under the import hook, add @typing.no_type_check",
-    ),
-    "_cell_": ("marimo", "It renames the cell's private names, so use names without a leading underscore"),
-}
 
 
 def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
@@ -90,7 +81,7 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
             if any(issubclass(type(value), _PRIMITIVES) for value in gc.get_referents(cell)):
                 variables[name] = cell.cell_contents
     for name, value in variables.items():
-        if type(value).__module__ == "async_lru":
+        if is_async_cache(type(value)):
             yield (
                 f"{name!r} has an alru_cache that all objects of {cls.__name__} would share, and the tasks in it "
                 f"belong to one. Create it in __init__, as in: self.cached = alru_cache(function)."
@@ -193,14 +184,13 @@ def _no_source(code: CodeType) -> str:
 
 def _rewritten(code: CodeType) -> str:
     """Return a sentence that names the tool that has rewritten this bytecode, or "" if no known tool has."""
-    names = " ".join(name for part in nested_code(code) for name in (*part.co_names, *part.co_varnames))
-    for mark, (tool, advice) in _REWRITERS.items():
-        if mark in names and tool in sys.modules:
-            return (
-                f"{code.co_name} cannot be suspended, because {tool} has changed its code, and replicas compile its "
-                f"source text: {code.co_filename}:{code.co_firstlineno}. {advice}."
-            )
-    return ""
+    if (rewriter := rewriter_of(code)) is None:
+        return ""
+    tool, advice = rewriter
+    return (
+        f"{code.co_name} cannot be suspended, because {tool} has changed its code, and replicas compile its "
+        f"source text: {code.co_filename}:{code.co_firstlineno}. {advice}."
+    )
 
 
 def _awaits_of_threads(source: AsyncSource) -> Iterator[str]:

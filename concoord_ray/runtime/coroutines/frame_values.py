@@ -38,7 +38,6 @@ from types import (
     FunctionType,
     MethodType,
     ModuleType,
-    SimpleNamespace,
     TracebackType,
 )
 from typing import Any, NamedTuple
@@ -57,6 +56,7 @@ from concoord_ray.runtime.coroutines.frames import (
 from concoord_ray.runtime.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.runtime.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.runtime.coroutines.pickles import empty_traceback
+from concoord_ray.runtime.known_tools import detach_from_thread
 from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
@@ -288,22 +288,13 @@ def _search(value: Any) -> _Found:
                 found.generators.append(part.frame)
             continue
         else:
-            _detach_from_thread(part)  # A special case: replaces the ``threading.local`` in tenacity's retry state.
+            detach_from_thread(part)  # A special case: replaces the ``threading.local`` in tenacity's retry state.
             inner = _parts_of(part)  # None if only a pickler can tell.
         if inner is None:
             found.opaque.append(part)
         else:
             todo += islice(inner, _BUDGET - len(todo))
     return found
-
-
-def _detach_from_thread(value: Any) -> None:
-    """Make tenacity's retry state thread-independent, since a local ensemble may resume a task on any thread.
-
-    tenacity stores that state in a ``threading.local``. ``python_types.dropped_attributes`` saves it in snapshots.
-    """
-    if str(type(value).__module__).startswith("tenacity.") and "_local" in getattr(value, "__dict__", ()):
-        vars(value)["_local"] = SimpleNamespace(**vars(vars(value)["_local"]))
 
 
 def _unpicklable_type(parts: list[Any]) -> type | None:

@@ -25,7 +25,6 @@ import dataclasses
 import enum
 import functools
 import hashlib
-import re
 import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -45,8 +44,16 @@ from concoord_ray.interpreter.cpython.code_objects import nested_code, parts_for
 from concoord_ray.interpreter.cpython.variable_uses import changed_by, directly_assigned_attributes, imported_by
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.class_members import is_function_proxy, proxy_parts, without_additions
+from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.coroutines.contexts import default_of
+from concoord_ray.runtime.known_tools import (
+    is_beartype_wrapper,
+    is_function_proxy,
+    is_settings_of_logger,
+    parts_of_beartype_wrapper,
+    parts_of_hint,
+    proxy_parts,
+)
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.class_names import full_name_of, name_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
@@ -69,8 +76,7 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import (
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.tracebacks import original_constants
 from concoord_ray.runtime.pickling.value_parts import PLAIN
-from concoord_ray.runtime.safe_repr import annotations_of, identity, type_name
-from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
+from concoord_ray.runtime.safe_repr import annotations_of, identity
 
 #: The class of a function with ``functools.lru_cache``.
 LruCache: type = type(functools.lru_cache(len))
@@ -98,11 +104,6 @@ _OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
 def is_dispatcher(function: FunctionType) -> bool:
     """Return whether a function was made by ``functools.singledispatch``."""
     return function.__code__ is _dispatcher.__code__
-
-
-def is_beartype_wrapper(code: Any) -> bool:
-    """Return whether a value is a function that ``@beartype`` has generated to check another one's type hints."""
-    return type(code) is FunctionType and code.__code__.co_filename.startswith("<@beartype")
 
 
 class Version(NamedTuple):
@@ -318,9 +319,9 @@ class CodeGraph:
                 return [function, options]
             # Replicas do not run a task, so its code counts for the hash but stays out of this graph.
             return [sorted(self._graph_of_task(function).reached_by(0)), options]
-        if type_name(kind) == "loguru._logger.Core":  # A logger's settings are not code, and differ in each process.
+        if is_settings_of_logger(kind):
             return []
-        if self._has_checked_hints and (parts := _parts_of_hint(value)):  # A type hint that ``@beartype`` enforces.
+        if self._has_checked_hints and (parts := parts_of_hint(value)):  # A type hint that ``@beartype`` enforces.
             return parts
         if is_adapter(kind):  # The rest of this vertex may now contain pydantic's objects, from a ``TypeAdapter``.
             self._uses_pydantic = True
@@ -510,8 +511,8 @@ def _function_content(function: FunctionType) -> list[Any]:
     if is_dispatcher(function):  # A ``functools.singledispatch`` function consists of its implementations.
         return [dict(function.registry)]  # type: ignore[attr-defined]
     code = function.__code__
-    if is_beartype_wrapper(function):  # Its generated code differs in each process, so hash the wrapped function.
-        return [vars(function).get("__wrapped__"), sys.modules.get("beartype")]
+    if is_beartype_wrapper(function):
+        return parts_of_beartype_wrapper(function)
     variables = variables_of(function)
     names = [name for inner in nested_code(code) for name in inner.co_names]  # Only these attributes of a module count.
     changed = set(changed_by(code))
@@ -521,16 +522,6 @@ def _function_content(function: FunctionType) -> list[Any]:
         for name, value in variables.globals.items()
     }
     return [code, variables.bound, sorted(vars(function).items()), *used.items()]
-
-
-def _parts_of_hint(hint: Any) -> list[Any] | None:
-    """Return what beartype checks for an alias, a ``NewType`` or a validator such as ``IsEqual[1]``; else None."""
-    attribute = {"NewType": "__supertype__", "TypeAliasType": "__value__"}.get(type(hint).__name__)
-    if attribute:  # Otherwise only the name would count. An alias may fail to evaluate.
-        return [call_or_empty(getattr, hint, attribute)]
-    if hasattr(type(hint), "_is_valid_code_locals"):  # The names of these variables end in addresses.
-        return [re.sub(r"\d{6,}", "", hint._is_valid_code), *hint._is_valid_code_locals.values()]
-    return None
 
 
 def codes_in(member: Any) -> Iterator[CodeType]:

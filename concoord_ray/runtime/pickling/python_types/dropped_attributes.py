@@ -12,11 +12,12 @@ import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
-from types import FunctionType, MemberDescriptorType, SimpleNamespace
+from types import FunctionType, MemberDescriptorType
 from typing import Any
 
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import cached_by_class, find_definition
+from concoord_ray.runtime.known_tools import RETRYING, retry_progress
 from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
 from concoord_ray.runtime.safe_repr import type_name
 
@@ -47,8 +48,7 @@ def _reduce_with_attributes(skipped: str, value: Any) -> Any:
 
 def _reduce_retrying(retrying: Any) -> Any:
     """Preserve the retry state of a suspended tenacity call, which is in a ``threading.local`` that is not pickled."""
-    progress = SimpleNamespace(**vars(vars(retrying)["_local"]))
-    return with_attributes(retrying.__reduce_ex__(pickle.HIGHEST_PROTOCOL), {"_local": progress})
+    return with_attributes(retrying.__reduce_ex__(pickle.HIGHEST_PROTOCOL), retry_progress(retrying))
 
 
 def dropped_from_exception(error: BaseException, *, with_context: bool) -> dict[str, Any]:
@@ -116,7 +116,7 @@ def lossless_reducer(kind: type) -> Reducer | None:
     pickled_by = type_name(pickling_base(kind))
     if pickled_by in _LOSSY_PICKLES and kind.__dictoffset__:  # Known to omit attributes of the ``__dict__``.
         return partial(_reduce_with_attributes, _LOSSY_PICKLES[pickled_by])
-    if pickled_by == "tenacity.BaseRetrying":  # Its progress is in a ``threading.local``, which is not pickled.
+    if pickled_by == RETRYING:  # Its progress is in a ``threading.local``, which is not pickled.
         return _reduce_retrying
     if type_name(kind) == "functools._HashedSeq":  # The key of a cache. Its stored hash may come from an address.
         return lambda key: (kind, (tuple(key),))

@@ -26,9 +26,10 @@ from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.coroutines.source import is_imported
+from concoord_ray.runtime.known_tools import is_beartype_wrapper, is_caching_logger
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import FULL_BUDGET, digest
-from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_beartype_wrapper, is_dispatcher
+from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_dispatcher
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import default_factories, has_schema, is_adapter
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import constructor_fields
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
@@ -46,7 +47,7 @@ from concoord_ray.runtime.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import is_generator_manager
 from concoord_ray.runtime.primitives import Primitive
-from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.started_iterators import reduce_iterator
 
 #: Items inside a variable's lists, tuples and dicts get their own names, down to this many levels of nesting.
@@ -147,8 +148,8 @@ class Parts:
         kind = type(self.values[name])
         if not issubclass(kind, _NON_VARIABLE_TYPES):
             self.changeable[name] = None
-        # pydantic adds to an adapter's schema whenever another model uses that. loguru caches which modules may log.
-        if is_adapter(kind) or type_name(kind) == "loguru._logger.Logger":
+        # pydantic adds to an adapter's schema whenever another model uses that.
+        if is_adapter(kind) or is_caching_logger(kind):
             self.of_libraries.add(name)
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:

@@ -26,7 +26,6 @@ import enum
 import inspect
 import io
 import itertools
-import operator
 import pickle
 import sys
 from collections.abc import Callable, Mapping
@@ -47,8 +46,9 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
-from concoord_ray.runtime.class_members import is_function_proxy, proxy_parts, without_additions
+from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source
+from concoord_ray.runtime.known_tools import is_function_proxy, reduce_function_proxy
 from concoord_ray.runtime.pickling import random_generators
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
@@ -314,7 +314,7 @@ def _reduce_proxy(proxy: Any) -> Any:
     """Reduce a function that wrapt has decorated. cloudpickle alone would send it without its decorator."""
     if not goes_by_value(proxy):
         return proxy.__qualname__
-    return operator.methodcaller("FunctionWrapper", *proxy_parts(proxy)), (sys.modules["wrapt"],)
+    return reduce_function_proxy(proxy)
 
 
 def _reduce_generator(generator: Any) -> Any:
