@@ -132,6 +132,15 @@ def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:
     assert users == {"concoord_ray/runtime/pickling/cloudpickle_private.py"}
 
 
+def test_our_picklers_are_in_one_package_and_at_most_three_deep(nodes: Nodes) -> None:
+    classes = {node.name: (where, node) for where, node in nodes if isinstance(node, ast.ClassDef)}
+    levels = [{"CodePickler"}]
+    while levels[-1]:
+        levels.append({name for name, (_, cls) in classes.items() if levels[-1] & set(map(ast.unparse, cls.bases))})
+    assert len(levels[:-1]) == 3
+    assert [name for name in set().union(*levels) if "/runtime/pickling/" not in classes[name][0]] == []
+
+
 def test_the_only_thread_pool_is_the_one_that_works_at_exit(nodes: Nodes) -> None:
     calls = ((where, ast.unparse(node.func)) for where, node in nodes if isinstance(node, ast.Call))
     assert [where for where, called in calls if called.endswith("ThreadPoolExecutor")] == []

@@ -23,7 +23,6 @@ from concoord_ray.errors import FrameTooLarge, Overloaded, inner
 from concoord_ray.executor.outgoing.refs import Ref
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import (
-    ACTOR_ARGUMENT,
     CREATED,
     CallSpec,
     Completions,
@@ -37,8 +36,9 @@ from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
-from concoord_ray.runtime.pickling.references import Reference, mentions_objects
-from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, encode
+from concoord_ray.runtime.pickling.references import mentions_objects
+from concoord_ray.runtime.pickling.values.task_arguments import encode_for_task
+from concoord_ray.runtime.pickling.values.values import Objects
 from concoord_ray.runtime.primitives import Primitive, StoresTimes
 
 #: The maximum number of unfinished calls of one object.
@@ -143,23 +143,6 @@ class OutboxCall(StoresTimes):
         self.made_ns += by_ns
 
 
-class _ArgumentPickler(ValuePickler):
-    """Pickles refs as indices into a side list, since their calls may finish before the bytes are sent."""
-
-    @override
-    def persistent_id(self, obj: Any) -> Any:
-        is_ref = type(obj) is Ref
-        if not is_ref and not issubclass(type(obj), OwnedHandle):
-            return super().persistent_id(obj)
-        refs: Any = self.referred
-        refs.append(obj)
-        return None if is_ref else ACTOR_ARGUMENT, len(refs) - 1
-
-    @override
-    def _record_handle(self, handle: Reference) -> None:
-        """Do not list handles of replicated objects among the refs: the pickle contains all that the task needs."""
-
-
 @stored("LeftCalls")
 @dataclass(slots=True, eq=False)
 class _LeftCalls:
@@ -247,7 +230,7 @@ class CallOutbox(Primitive):
         """
         is_task = isinstance(target, RemoteTask)  # An actor's class, which is called to create it, counts as a task.
         refs: list[Any] = []  # The pickler appends the refs and created actors that are among the arguments.
-        arguments = encode(parts, refs, objects, _ArgumentPickler)
+        arguments = encode_for_task(parts, refs, objects)
         if len(arguments) > max_bytes:
             text = (
                 f"The arguments of {target.name} have over {max_bytes} bytes, so it was not called. Pass bulk data "
