@@ -1,7 +1,7 @@
 """All knowledge of CPython's bytecode, and of the layout of its objects in memory. Both change with each version.
 
-No other module names an instruction, or reaches into an object by its address. So support for a new Python begins here.
-These modules import nothing of the package but each other.
+Support for a new Python begins here, and ``tests/package/test_house.py`` lists what is left elsewhere. These modules
+import nothing of the package but each other.
 
 **Bytecode.** A class may have no source, so the package reads its bytecode instead:
 
@@ -14,7 +14,7 @@ These modules import nothing of the package but each other.
 **Memory.** Each write is first tried on throwaway values, and ``tests/environments/test_probes.py`` tests the probes:
 
 - ``set_layouts``: the hash table of a set.
-- ``object_fields``: the position of an iterator, an object's ``__dict__``, and the cached hash of a tuple.
+- ``object_fields``: the position of an iterator, and an object's ``__dict__``.
 - ``stdlib_patches``: the C function behind a builtin, and the attributes of a class that is written in C.
 - ``hash_of_none``: a class's hash function.
 """

@@ -1,11 +1,44 @@
-"""Serialization of values, exceptions and classes between processes that may have different code.
+"""Save live Python objects as bytes, for a process whose code may differ, and tell whether two of them are equal.
 
-- ``values``: arguments, results and exceptions.
-- ``state``: replicated state, for snapshots and copies.
-- ``class_versions``: which classes are sent with their bytecode, and whether two classes have the same code.
-- ``digests``: whether values in different processes are equal.
-- ``python_types`` and ``ray_types``: the types that pickle refuses, or would not restore faithfully.
+**The contract.** A replica that has loaded a snapshot behaves exactly like one that has executed the whole log.
 
-The top-level modules are shared by those subpackages. For example, ``value_parts`` decomposes a value for every kind of
-hash, and ``paths`` names the attribute through which a value is reached.
+*What survives a snapshot* is all that pickle keeps, and also:
+
+- **Sharing within a group**, which is one object, or locks that share state. A NumPy view still shares its base's
+  memory, a tensor its storage, and nested functions their variables. pandas tables become copies.
+- **The order of a set**, now and after later changes, since its hash table is saved. Under another hash seed or Python
+  it may get another order, which is again the same on all replicas that load these bytes.
+- The position of a sequence's iterator, suspended async methods, weak references, ``threading`` locks, the results in
+  ``functools`` caches, and sentinels such as ``MISSING = object()``.
+- **The users' code**, with what methods have changed in its globals and class attributes. It is stored once, apart from
+  the data, so editing a source file changes no object. An argument of an edited class becomes an instance of the
+  object's version if its fields fit. Only an upgrade loads data with other classes, which it matches by name. Installed
+  libraries are stored by name, and must be importable where the snapshot is loaded.
+
+*What is lost:* tracebacks, the identity of a NaN, and what a user's ``__getstate__`` leaves out. A cached result or an
+exception's context is dropped if it cannot be pickled.
+
+*What is refused:* open files, threads, memoryviews, views and iterators of dicts and sets, a tensor that shares memory
+with a NumPy array, and code that refers to an object's state. An object that has one of these cannot be created or
+upgraded. If a method stores one later, the snapshot fails, names the attribute, and the object is quarantined. Stored
+code loads only in its own version of Python; the data load in any, with an upgrade.
+
+*What is the same on every replica:* the loaded values, the versions of classes, the hashes of instances, the clocks
+that ``__getstate__`` and ``__setstate__`` see, and all digests. The bytes of a pickle are not, so compare digests.
+
+**Four subjects.** Other folders begin with these modules:
+
+- **Values**: arguments, results and exceptions. See ``values``, and ``changed_arguments`` for the calls of proxies.
+- **Classes**: ``class_versions`` says what is sent by value, and whether two classes have the same code. ``user_code``
+  has the classes that a replica stores.
+- **State**: ``groups`` writes and reads the data of objects. ``state`` has its base pickler, and finds what cannot be
+  pickled.
+- **Digests**: ``digests`` compares replicas, and the arguments of calls.
+
+``references`` and ``ray_types`` stand for handles and for Ray's types. They import no pickler, since every caller needs
+them. ``python_types`` has the types that pickle refuses, or would not restore faithfully. The other modules are shared:
+``value_parts`` decomposes a value for every kind of hash, and ``paths`` names the attribute that leads to a value.
+
+Replies, snapshots and callers of other releases name some of these modules, so read ``protocol.tags`` before moving
+one. What depends on a version of CPython is in ``interpreter.cpython``, and on a tool in ``runtime.known_tools``.
 """
