@@ -15,9 +15,10 @@ import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, NamedTuple
+from typing import Any
 
 from typing_extensions import override
 
@@ -165,7 +166,8 @@ class StatePickler(CodePickler):
         return tuple(received_version(obj) or Version(id=random_id, full_name="", fields=fields_of(obj)))
 
 
-class Dropping(NamedTuple):
+@dataclass(frozen=True)
+class Dropping:
     """A ``Layer`` that writes None in place of each value that has no data to pickle, such as a generator or a file.
 
     This is the last resort for a replicated object whose state has failed to pickle, so that a snapshot can still be
