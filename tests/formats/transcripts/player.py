@@ -30,7 +30,6 @@ import msgspec
 import concoord_ray as concoord
 from concoord_ray.client import caller_names, calls, current_grant
 from concoord_ray.client.pending_call import PendingCall
-from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.protocol.applied import LeaseGranted
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import IN_TASK
@@ -95,7 +94,10 @@ class OtherBytecode(BaseException):
 
 def _bytecode_of(cls: type) -> set[bytes]:
     """Return the bytecode of a class's functions, and of their generator expressions, which differs between patches."""
-    return {code.co_code for function in sent_functions(cls) for code in nested_code(function.__code__)}
+    codes = [function.__code__ for function in sent_functions(cls)]
+    for code in codes:  # The loop appends to it. Releases have ``nested_code`` in different modules.
+        codes += (constant for constant in code.co_consts if type(constant) is type(code))
+    return {code.co_code for code in codes}
 
 
 class _Names(dict[str, Any]):
