@@ -15,6 +15,7 @@ import functools
 import gc
 import sys
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from types import (
     AsyncGeneratorType,
     CellType,
@@ -138,18 +139,21 @@ def reset_blocking_flag(yielded: Any) -> None:
 
 def unstarted_frame(native: Any) -> FrameType | None:
     """Return the Python frame of a coroutine, generator or async generator, or None if it has started or is closed."""
-    frame: FrameType | None = getattr(native, _FRAMES[type(native)])
+    frame: FrameType | None
+    if _SHOWS_SUSPENSION:
+        frame, is_suspended, is_running = _STATES[type(native)](native)
+        return None if is_suspended or is_running else frame
+    frame = getattr(native, _FRAMES[type(native)])
     if frame is None:
         return None
-    if sys.version_info >= (3, 12):
-        prefix = _FRAMES[type(native)][:2]
-        is_new = not getattr(native, f"{prefix}_suspended") and not getattr(native, f"{prefix}_running")
-    else:
-        is_new = frame.f_lasti < 0 or dis.opname[frame.f_code.co_code[frame.f_lasti]] == "RETURN_GENERATOR"
-    return frame if is_new else None
+    return frame if frame.f_lasti < 0 or frame.f_code.co_code[frame.f_lasti] == _RETURN_GENERATOR else None
 
 
-_FRAMES = {CoroutineType: "cr_frame", GeneratorType: "gi_frame", AsyncGeneratorType: "ag_frame"}
+_PREFIXES = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
+_FRAMES = {kind: f"{prefix}_frame" for kind, prefix in _PREFIXES.items()}
+_STATES = {kind: attrgetter(f"{x}_frame", f"{x}_suspended", f"{x}_running") for kind, x in _PREFIXES.items()}
+_SHOWS_SUSPENSION = sys.version_info >= (3, 12)
+_RETURN_GENERATOR = dis.opmap.get("RETURN_GENERATOR")
 #: The classes of ``@contextmanager`` and ``@asynccontextmanager``. They have their generator in the attribute ``gen``.
 GENERATOR_MANAGERS = tuple(map(vars(contextlib).get, ("_GeneratorContextManager", "_AsyncGeneratorContextManager")))
 
@@ -191,6 +195,12 @@ def awaitable_in(coroutine: Any) -> Any:
 def children_of(future: Any) -> list[Any]:
     """Return the futures that were passed to ``gather`` if this is a ``gather`` future, and otherwise an empty list."""
     return future._children if type(future) is _asyncio.tasks._GatheringFuture else []
+
+
+def is_gather_callback(function: Any) -> bool:
+    """Return whether this is the callback by which ``gather`` counts its branches, and collects their results."""
+    is_named_so = type(function) is FunctionType and function.__qualname__ == "gather.<locals>._done_callback"
+    return is_named_so and function.__module__ == asyncio.tasks.__name__
 
 
 def owning_gather(future: Any) -> Any:

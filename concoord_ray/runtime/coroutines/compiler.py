@@ -36,9 +36,10 @@ from __future__ import annotations
 import ast
 import copy
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from types import CodeType
+from operator import itemgetter
+from types import CellType, CodeType
 from typing import Any, NamedTuple
 
 from concoord_ray.interpreter.cpython.code_objects import nested_code
@@ -88,14 +89,21 @@ class Program(NamedTuple):
     looped: frozenset[str]
     #: The variables that no other function shares.
     unshared: tuple[str, ...] = ()
+    #: Selects the closure of ``step`` from a frame's cells.
+    closure_in: Callable[[dict[str, CellType]], tuple[CellType, ...]] = lambda _: ()
 
 
 def program_for(source: AsyncSource, original: CodeType) -> Program:
     """Return the program for an async function whose original bytecode is ``original``. Raises Unsupported."""
-    step, sites, looped, _ = compile_program(source)
+    step, sites, looped, *_ = compile_program(source)
     shared = original.co_cellvars + original.co_freevars
     unshared = tuple(name for name in original.co_varnames if name in step.co_freevars and name not in shared)
-    return Program(_with_constants_of(original, step, source), sites, looped, unshared)
+    return Program(_with_constants_of(original, step, source), sites, looped, unshared, _selector(step.co_freevars))
+
+
+def _selector(names: tuple[str, ...]) -> Callable[[dict[str, CellType]], tuple[CellType, ...]]:
+    """Return an ``itemgetter`` whose result is a tuple, even for fewer than two names."""
+    return itemgetter(*names) if len(names) > 1 else lambda cells: tuple(map(cells.__getitem__, names))
 
 
 @functools.lru_cache(maxsize=256)
@@ -574,18 +582,23 @@ class _Statements(_Expressions):
             self._emit("ITERATOR = None", node, ITERATOR=iterator)
 
     def _compile_for(self, node: ast.For) -> None:
-        """Compile ``for`` as ``while``, since a native ``for`` keeps its iterator on the stack, which is not saved.
+        """Compile ``for`` as a native loop over a saved iterator, since Python's stack is not saved.
 
-        ``$support`` serves as the end sentinel, because no user's iterator can yield it.
+        A resumption in the body starts a new loop, whose first item is a dummy. One in the ``else`` gets no items.
         """
         template = """
-            while (our_item := our_support.next(ITERATOR, our_support)) is not our_support:
-                TARGET = our_item
-                BODY
-            else: ORELSE
+            for our_item in our_support.remaining(our_saved, KEY, our_at) if our_at <= LAST else (): BODY
+            else:
+                our_item = None
+                ORELSE
             """
         with self._iterating(node, "iter") as iterator:
-            self._expand(template, node, ITERATOR=iterator, TARGET=node.target, BODY=node.body, ORELSE=node.orelse)
+            body = statements("TARGET = our_item; BODY", node, TARGET=node.target, BODY=node.body)
+            if awaits(*body):
+                body = self.block(body)
+            last_in_body = len(self.sites)
+            orelse = self.block(node.orelse)
+            self._emit_awaiting(template, node, KEY=iterator.slice, LAST=last_in_body, BODY=body, ORELSE=orelse)
 
     def _compile_asyncfor(self, node: ast.AsyncFor) -> None:
         """Desugar ``async for`` as in PEP 492, so that its implicit await becomes a numbered suspension point."""

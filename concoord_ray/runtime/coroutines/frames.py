@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Container, Iterator
 from contextvars import ContextVar
 from enum import Enum
+from itertools import chain, repeat
 from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType
 from typing import Any, NoReturn
 
@@ -37,6 +38,7 @@ from concoord_ray.runtime.safe_repr import identity
 
 NO_SOURCE = "has no source text, as when it was typed into an interpreter"
 NO_SOURCE_ADVICE = "Define it in a file or a notebook"
+_WAITS_IN_ADDRESS_ORDER = sys.version_info < (3, 11)
 
 
 @stored("Turn")
@@ -52,15 +54,16 @@ NEXT_ITERATION = NextIteration.TURN
 class Definition:
     """An async function's code and globals, without its closure. A coroutine reveals no more about its function."""
 
-    __slots__ = ("__weakref__", "code", "is_of_asyncio", "namespace", "program", "source")
+    __slots__ = ("__weakref__", "code", "code_id", "is_of_asyncio", "namespace", "program", "source")
 
     def __init__(self, code: CodeType, namespace: dict[str, Any]) -> None:
         self.code = code
+        self.code_id = identity(code)
         #: The function's globals.
         self.namespace = namespace
         #: Whether the function is one of asyncio's, such as ``Condition.wait``.
         self.is_of_asyncio = self.module.startswith("asyncio.")
-        source, program = _compiled.get(identity(code)) or self._compile()
+        source, program = _compiled.get(self.code_id) or self._compile()
         self.source: AsyncSource | None = source
         #: The compiled function. If it cannot be suspended: the reason, or None if it has no await.
         self.program: Program | str | None = program
@@ -68,6 +71,9 @@ class Definition:
     @staticmethod
     def of(code: CodeType, namespace: dict[str, Any]) -> Definition:
         """Return the interned definition that all frames of a function share, so that a snapshot stores it once."""
+        definition = awaited_definitions.get(identity(code))
+        if definition is not None and definition.namespace is namespace:
+            return definition
         key = identity(code), identity(namespace)
         definition = _definitions.get(key)
         if definition is None:
@@ -117,6 +123,10 @@ _compiled: dict[int, tuple[AsyncSource | None, Program | str | None]] = {}
 #: Strong references, so that each ``await queue.get()`` reuses its definition. Code sent by value is excluded, so that
 #: it is freed with its objects.
 _recent_definitions: deque[Definition] = deque(maxlen=256)
+#: By ``code_id``: what the running step of a task has awaited, so that a loop reuses code sent by value too.
+awaited_definitions: dict[int, Definition] = {}
+#: Stands for an entry of ``_compiled`` that does not exist yet.
+_NOT_COMPILED = None, ""
 
 
 @stored("SavedValues")
@@ -209,8 +219,7 @@ class Frame:
         If ``error`` is given, the await at which the frame was suspended raises it, as with ``coroutine.throw``.
         """
         program: Any = self.definition.program
-        closure = tuple(map(self.cells.__getitem__, program.step.co_freevars))
-        step = FunctionType(program.step, self.definition.namespace, None, None, closure)
+        step = FunctionType(program.step, self.definition.namespace, None, None, program.closure_in(self.cells))
         self._error = error
         try:
             return step(self, self.saved, _Support, self.position)
@@ -252,7 +261,10 @@ class Frame:
             return None
         if type(awaitable) is CoroutineType:
             frame = frame_for(awaitable)
-            return run_to_end(awaitable) if frame is None else self._run_inner(frame, None)
+            if frame is None:
+                return run_to_end(awaitable)
+            awaited_definitions[frame.definition.code_id] = frame.definition
+            return self._run_inner(frame, None)
         if asyncio.isfuture(awaitable):
             if awaitable.done():
                 return awaitable.result()
@@ -323,7 +335,7 @@ class Frame:
 
     def _run_inner(self, frame: Frame, error: BaseException | None) -> Any:
         result = frame.run(error)
-        if frame.is_waiting:
+        if frame.awaited is not None and frame.is_waiting:
             self.awaited = frame
         return result
 
@@ -343,11 +355,14 @@ def frame_for(coroutine: Any) -> Frame | None:
 
     A coroutine runs natively if it has already started, or if its function has no await or cannot be compiled.
     """
-    frame = _copy_of(coroutine)
+    code = coroutine.cr_code
+    if _compiled.get(identity(code), _NOT_COMPILED)[1] is None:  # It has no await, and needs no ``Definition``.
+        return None
+    frame = _copy_of(coroutine, code)
     if frame is None:
         return None
     # On 3.10, ``asyncio.wait`` would start its coroutines in address order, which differs between replicas.
-    if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:
+    if _WAITS_IN_ADDRESS_ORDER and code is asyncio.wait.__code__:
         frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
     # On some Pythons, ``close`` retains the arguments, but ``throw`` releases them. A generator argument that the
     # coroutine still referenced would look shared, and so would not be made picklable below.
@@ -359,7 +374,7 @@ def frame_for(coroutine: Any) -> Frame | None:
     return frame
 
 
-def _copy_of(native: Any) -> Frame | None:
+def _copy_of(native: Any, code: CodeType) -> Frame | None:
     """Return a frame that is equivalent to an unstarted native coroutine or generator, or None if there can be none.
 
     A plain generator may also have started, if it is suspended outside of any ``for``, ``with`` and ``try``. Its
@@ -369,7 +384,6 @@ def _copy_of(native: Any) -> Frame | None:
     native_frame = unstarted or _stopped_frame(native)
     if native_frame is None:
         return None
-    code = native_frame.f_code
     definition: Any = Definition.of(code, native_frame.f_globals)
     if type(definition.program) is not Program:
         return None  # The function never suspends, or cannot be compiled.
@@ -379,7 +393,7 @@ def _copy_of(native: Any) -> Frame | None:
     cells = {}
     if code.co_freevars:
         cells = dict(zip(code.co_freevars, asyncio_private.closure_of(native), strict=True))
-    arguments = native_frame.f_locals
+    arguments = native_frame.f_locals.copy()  # From Python 3.13 on, each lookup in the original is a search.
     for name in definition.program.step.co_freevars:
         if name not in cells:
             cells[name] = CellType(arguments[name]) if name in arguments else CellType()
@@ -439,7 +453,7 @@ def resumable(holder: list[Any]) -> Any:
         return holder[0]  # Shared, or else an old-style coroutine or ``as_completed``, which other code handles.
     if kind is ContextVar:
         return as_user_variable(holder[0])
-    frame = _copy_of(holder[0])
+    frame = _copy_of(holder[0], holder[0].gi_code if kind is GeneratorType else holder[0].ag_code)
     if frame is None:
         return holder[0]
     holder.clear()  # Free the original, so that its arguments no longer look shared.
@@ -468,11 +482,14 @@ def run_to_end(coroutine: Any) -> Any:
 
     It cannot be pickled while suspended. So if it has to wait, it is cancelled and TypeError is raised.
     """
-    location = _why_without_frame(coroutine)  # For the error. It must be read while the coroutine is alive.
-    try:  # A yielded future is flagged as awaited by a task. No task will wait for it, so the flag is reset.
-        asyncio_private.reset_blocking_flag(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
+    try:
+        is_iterator = type(coroutine) is not CoroutineType and hasattr(coroutine, "__next__")
+        yielded = next(coroutine) if is_iterator else coroutine.send(None)
     except StopIteration as end:
         return end.value
+    # A yielded future is flagged as awaited by a task. No task will wait for it, so the flag is reset.
+    asyncio_private.reset_blocking_flag(yielded)
+    location = _why_without_frame(coroutine)  # For the error. It must be read while the coroutine is alive.
     with contextlib.suppress(asyncio.CancelledError, StopIteration, StopAsyncIteration, AttributeError):
         # The cancellation lets asyncio's locks and queues remove their waiter.
         asyncio_private.reset_blocking_flag(coroutine.throw(asyncio.CancelledError()))
@@ -513,6 +530,11 @@ def arguments_of(coroutine: Any) -> tuple[list[Any], dict[str, Any]]:
     return positional, keywords
 
 
+_ITERABLES: tuple[Any, ...] = range(0), [], (), "", b"", set(), {}, {}.values(), {}.items(), deque(), reversed([])
+#: A ``for`` can take these iterators directly. It would call the ``__iter__`` of any other a second time.
+_PLAIN_ITERATORS = frozenset({enumerate, zip, map, filter, GeneratorType, *map(type, map(iter, _ITERABLES))})
+
+
 class _Support:
     """The ``$support`` of the ``compiler``: the helpers of compiled code, under names that users cannot shadow."""
 
@@ -521,10 +543,17 @@ class _Support:
     StopAsyncIteration = builtins.StopAsyncIteration
     aiter = builtins.aiter
     iter = builtins.iter
-    next = builtins.next
     exc_info = sys.exc_info
     resumable = staticmethod(resumable)
     resumable_unless_plain = staticmethod(_resumable_unless_plain)
+
+    @staticmethod
+    def remaining(saved: SavedValues, key: int, at: int) -> Any:
+        """Return the remaining items of the iterator ``saved[key]``, after a dummy item if the loop is resumed."""
+        items: Any = saved.get(key)
+        if type(items) not in _PLAIN_ITERATORS:  # If the iterator was lost, only the next iteration raises.
+            items = map(next, map(saved.__getitem__, repeat(key)))
+        return chain((None,), items) if at else items
 
     @staticmethod
     def special(instance: Any, name: str) -> Any:

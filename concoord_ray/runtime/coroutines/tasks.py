@@ -37,7 +37,14 @@ from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.asyncio_private import NativeFuture
 from concoord_ray.runtime.coroutines.call_queue import CallQueue
 from concoord_ray.runtime.coroutines.frame_values import RefusedAwait, make_context_picklable, make_frames_picklable
-from concoord_ray.runtime.coroutines.frames import NEXT_ITERATION, Frame, frame_for, run_to_end, users_frame
+from concoord_ray.runtime.coroutines.frames import (
+    NEXT_ITERATION,
+    Frame,
+    awaited_definitions,
+    frame_for,
+    run_to_end,
+    users_frame,
+)
 from concoord_ray.runtime.coroutines.loop import LOOP, Callback, Owned, refuse_foreign_task, running
 from concoord_ray.runtime.coroutines.refused_awaits import withdraw
 from concoord_ray.runtime.primitives import Primitive, Waiter
@@ -296,6 +303,7 @@ class Task(Future, Owned):
             NativeFuture.set_exception(self, failure)
         finally:
             del self.new_futures
+            awaited_definitions.clear()
             asyncio_private.swap_current_task(LOOP, outer)
         if self.done():
             self.coroutine = None
