@@ -249,7 +249,7 @@ class Inside:
 
 def sandboxed_call() -> CallContext | None:
     """Return the call that this thread is executing, if any. Its time and random numbers come from the log."""
-    return executing() if Inside.thread == get_ident() else None
+    return _current[-1] if Inside.thread == get_ident() and _current else None
 
 
 def unpickling_user_code() -> None:

@@ -136,10 +136,11 @@ def first_hash(obj: Any, *, may_draw: bool = True) -> int:
     Callers pass ``may_draw=False`` for an object outside the state, which may already be in a set under its address.
     """
     kind = type(obj)
-    shadowed = _shadowed_hash(kind)
-    if shadowed is None:
-        raise TypeError(f"unhashable type: {kind.__name__!r}")
-    if not may_draw or shadowed is not object.__hash__ or not _can_have_numbers(kind):
+    is_plain = len(kind.__mro__) == _MRO_WITHOUT_BASES and kind.__weakrefoffset__  # The common case: no other base.
+    if not (may_draw and (is_plain or _hashes_by_number(kind))):
+        shadowed = _shadowed_hash(kind)
+        if shadowed is None:
+            raise TypeError(f"unhashable type: {kind.__name__!r}")
         return int(shadowed(obj))
     call = executing()
     number = None

@@ -26,7 +26,7 @@ from concoord_ray.executor.sandbox.local_time import (
     naive_time,
     zone_of,
 )
-from concoord_ray.executor.sandbox.sandbox_scope import calling_code
+from concoord_ray.executor.sandbox.sandbox_scope import only_for_calls
 from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.runtime.context import CallContext
@@ -86,19 +86,10 @@ _METHODS: dict[tuple[type, str], Callable[..., Any]] = {
 _REAL = {(cls, name): vars(cls)[name] for cls, name in _METHODS}
 
 
-def _only_for_calls(replacement: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function that runs ``replacement`` for replicated code, and else the real function."""
-
-    def choose(real: Any, /, *args: Any, **kwargs: Any) -> Any:
-        call, _ = calling_code()
-        return real(*args, **kwargs) if call is None else replacement(call, real, *args, **kwargs)
-
-    return choose
-
-
 class _BoundReplacement(partial[Any]):
     """A replaced method after it was looked up. It is pickled as the real one is: as an attribute of ``__self__``."""
 
+    __slots__ = ("__name__", "__self__")
     __self__: Any
     __name__: str
 
@@ -116,22 +107,24 @@ class _ReplacedMethod:
 
     def __init__(self, real: Any, replacement: Callable[..., Any]) -> None:
         self._real = real
-        self._choose = _only_for_calls(replacement)
+        self._choose = only_for_calls(replacement)
+        self._name = real.__name__
+        self._is_of_class = type(real) is ClassMethodDescriptorType
 
     def __get__(self, instance: Any, cls: type) -> _BoundReplacement:
-        target = cls if type(self._real) is ClassMethodDescriptorType else instance
+        target = cls if self._is_of_class else instance
         if target is None:  # An unbound method, as in ``datetime.timestamp(moment)``.
             method = _BoundReplacement(self._choose, self._real)
             method.__self__ = cls
         else:
             method = _BoundReplacement(self._choose, self._real, target)
             method.__self__ = target
-        method.__name__ = self._real.__name__
+        method.__name__ = self._name
         return method
 
 
 #: The builtin functions to redirect, by module and name, each with its replacement.
-CLOCK_FUNCTIONS = {(time, name): _only_for_calls(replacement) for name, replacement in _TIME.items()}
+CLOCK_FUNCTIONS = {(time, name): only_for_calls(replacement) for name, replacement in _TIME.items()}
 
 
 def clock_patches() -> list[Patch]:
@@ -161,4 +154,4 @@ def bound_clock_patch(method: Any) -> Patch:
     def bound_replacement(call: CallContext, real: Any, /, *args: Any, **kwargs: Any) -> Any:
         return replacement(call, real, cls, *args, **kwargs)
 
-    return Redirect(method, _only_for_calls(bound_replacement))
+    return Redirect(method, only_for_calls(bound_replacement))

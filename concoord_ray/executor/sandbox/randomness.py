@@ -138,7 +138,13 @@ def _method_on_call_generator(name: str) -> Callable[..., Any]:
 def _function_on_call_generator(name: str) -> Callable[..., Any]:
     """Return a function for ``Redirect`` that stands for the builtin function ``name`` of ``random``."""
     real = getattr(_TWISTER, name)
-    return lambda _, /, *args: real(_call_generator(_GLOBAL), *args)
+
+    def draw(_: Any, /, *args: Any) -> Any:
+        call = sandboxed_call()
+        generator = _GLOBAL if call is None else (call.draws or draws_of(call)).generator
+        return real(generator, *args) if args else real(generator)  # Unpacking is slow.
+
+    return draw
 
 
 #: The builtin functions to redirect, by module and name, each with its replacement.
