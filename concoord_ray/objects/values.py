@@ -478,6 +478,9 @@ class Map(LendsValues[K, V], StoresTimes):
         check_keys(self, entries)
         ttl = item_ttl_s(ttl)
         writer = self._writer(ephemeral=ephemeral)
+        if ttl is None and not self._expiry and self._ephemeral is None and self._history is None:
+            self._items.update(entries)  # Nothing else of ``_write`` applies.
+            return
         for key, value in entries.items():
             self._write(key, value, ttl, writer)
 

@@ -49,6 +49,8 @@ V = TypeVar("V")
 #: A value of builtin types is opaque if its pickle has at least this size. A smaller one is quicker to unpickle than an
 #: ``OpaqueValue`` is.
 _OPAQUE_BYTES = 2 << 10
+#: ``_each_opaque`` aims at pickles of this size, which leaves room for values that are larger than the previous ones.
+_RUN_BYTES = _OPAQUE_BYTES // 2
 #: A ``bytes`` object of at least this size becomes a part, which saves copying it.
 _PART_BYTES = 64 << 10
 
@@ -235,6 +237,19 @@ def _opaque_pair(pair: Any, opaque: Callable[[Any], Any]) -> Any:
     return _opaque_after_first(tuple(pair), opaque) if type(pair) in (tuple, list) else pair
 
 
+def _each_opaque(values: list[Any], opaque: Callable[[Any], Any]) -> list[Any]:
+    """Return ``opaque`` of each value. While several values together would stay open, one pickler shows that."""
+    n_open = 0
+    count = 1
+    while run := values[n_open : n_open + count]:
+        data = builtin_pickle(run)
+        if data is None or len(data) >= _OPAQUE_BYTES:
+            break
+        n_open += count
+        count = max(1, count * _RUN_BYTES // len(data))
+    return values[:n_open] + list(map(opaque, values[n_open:]))
+
+
 def _opaque_as(shape: Shape, argument: Any, objects: Callable[[], Objects] = dict) -> Any:
     """Make the values in an argument opaque. If it lacks the declared shape, return it for the method to reject."""
     opaque = partial(make_opaque, classes={}, objects=objects)
@@ -246,9 +261,10 @@ def _opaque_as(shape: Shape, argument: Any, objects: Callable[[], Objects] = dic
     if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
         return argument
     if shape is Shape.VALUES and hasattr(argument, "keys"):  # ``dict`` distinguishes a mapping from pairs this way.
-        return {key: opaque(value) for key, value in dict(argument).items()}
+        entries = dict(argument)
+        return dict(zip(entries, _each_opaque(list(entries.values()), opaque), strict=True))
     if shape is Shape.EACH:
-        return [opaque(item) for item in argument]
+        return _each_opaque(list(argument), opaque)
     if shape is Shape.VALUES:  # (key, value) pairs. The keys stay open, since replicas hash them.
         return [_opaque_pair(pair, opaque) for pair in argument]
     return [_opaque_after_first(row, opaque) for row in argument]  # A collection of ``AFTER_FIRST`` tuples.
