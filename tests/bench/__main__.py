@@ -34,6 +34,7 @@ from tests.bench.async_methods import async_methods
 from tests.bench.comparisons import comparisons
 from tests.bench.durable_maps import durable_maps
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
+from tests.bench.inside_methods import inside_methods
 from tests.bench.many import many_callers, many_objects
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.object_calls import MEASURES, object_calls
@@ -375,6 +376,7 @@ def main() -> None:
     parser.add_argument("--map", action="store_true", help="only durable_map")
     parser.add_argument("--optuna", action="store_true", help="only a study through a proxy; needs optuna")
     parser.add_argument("--values", action="store_true", help="only calls with rows, dataclasses, models and arrays")
+    parser.add_argument("--inside", action="store_true", help="only awaits, clocks and sets in a method; bulk methods")
     parser.add_argument("--callers", action="store_true", help="only the calls of up to 16 processes")
     parser.add_argument("--keys", type=int, nargs="?", const=100_000, metavar="N", help="only a restart with N keys")
     parser.add_argument("--objects", nargs="?", const="all", choices=["all", *MEASURES], help="only objects' calls")
@@ -403,6 +405,7 @@ def main() -> None:
         "map": lambda: durable_maps("bench", rounds),
         "optuna": lambda: optuna_studies("bench", rounds),
         "values": lambda: ordinary_values("bench", rounds),
+        "inside": lambda: inside_methods("bench", rounds),
         "callers": lambda: many_callers("bench", rounds),
         "objects": lambda: object_calls("bench", rounds, options.objects),
         "keys": lambda: many_objects("bench", options.keys),
@@ -449,6 +452,8 @@ def main() -> None:
                 found += outgoing_calls("bench-stored", rounds, is_durable=True)
             with _ensemble("bench"):
                 found += object_calls("bench", rounds)
+            with _ensemble("bench"):  # Its own, since replicas that have imported NumPy seed it for every call.
+                found += inside_methods("bench", rounds)
             found += _starts(rounds)
     finally:
         ray.shutdown()
