@@ -537,6 +537,8 @@ class ListVersions(_Command, frozen=True, array_like=True, tag=73):
     with_stored: bool = False
     #: The names of the parts whose pickled classes are wanted.
     pickles: tuple[str, ...] = ()
+    #: Whether to leave out the classes that only a search of the state would find.
+    is_quick: bool = False
 
 
 class ListObjects(_Command, frozen=True, array_like=True, tag=10):

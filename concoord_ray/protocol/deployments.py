@@ -12,6 +12,8 @@ import msgspec
 Fingerprints = tuple[bytes, ...]
 #: The name of the part that is the object's own class.
 OWN_CLASS = ""
+#: The key in ``ObjectInfo.given`` by which ``get_if_exists`` learns that an object has stored classes.
+HAS_STORED_CLASSES = "has stored classes"
 
 
 class CodePart(msgspec.Struct, frozen=True, array_like=True):
@@ -32,6 +34,8 @@ class Deployment(msgspec.Struct, frozen=True, array_like=True):
 
     parts: tuple[CodePart, ...]
     migrate: Fingerprints = ()
+    #: Whether the class counts as unchanged, although code that only its Ray tasks import may have been edited.
+    may_hide_edit: bool = False
 
 
 class HeldClass(msgspec.Struct, frozen=True):
@@ -59,6 +63,10 @@ class ObjectVersions(msgspec.Struct, frozen=True):
     imported_packages: dict[str, str]
     #: The object's ``max_concurrency``, and those that it had before; 0 for no limit.
     limits: tuple[int, ...] = ()
+
+    def has_had(self, name: str, fingerprints: Fingerprints) -> bool:
+        """Return whether a version of a part is recorded as the current one, or as an earlier one."""
+        return not set(fingerprints).isdisjoint((*self.current.get(name, ()), *self.past))
 
 
 def is_lower_release(release: str, other: str) -> bool:

@@ -7,7 +7,6 @@ A **part** is the object's class, a stored class, or a variable that the code mu
 
 from __future__ import annotations
 
-import importlib
 import io
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +18,8 @@ import msgspec
 
 from concoord_ray.api.class_checks.library_classes import LIBRARY, class_to_send
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for, imports_unchanged
-from concoord_ray.errors import OtherVersion, UpgradeRefused
+from concoord_ray.api.objects.stored_classes import find_class, hinted_classes, imported_class, is_complete
+from concoord_ray.errors import NoSuchObject, OtherVersion, UpgradeRefused
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
 from concoord_ray.on_ray.ray_private.remote_functions import pickle_of_parts
 from concoord_ray.protocol.commands import ListVersions, Upgrade
@@ -27,12 +27,18 @@ from concoord_ray.protocol.deployments import OWN_CLASS, CodePart, Deployment, F
 from concoord_ray.protocol.reports import decode_upgrade_report
 from concoord_ray.runtime.class_members import is_builtin
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import fingerprints_of, received_fingerprints
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, function_version, version_of
+from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
+    exact_fingerprint,
+    fingerprints_of,
+    received_fingerprints,
+)
+from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, code_used_by, version_of
+from concoord_ray.runtime.pickling.class_versions.migration_ids import versions_of_migrate
 from concoord_ray.runtime.pickling.class_versions.mutated_variables import fingerprint_of_digest, mutated_variables
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.cloudpickle_private import CopyingUnpickler
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 logger = logging.getLogger(__name__)
 
@@ -59,17 +65,63 @@ def has_had_class(handle: Handle[Any], cls: type) -> bool:
             report = decode_upgrade_report(answer[2])
             return report.new_version == report.old_version or imports_unchanged(info.about, cls)
         return False
-    if not set(versions.past).isdisjoint((local.about.class_id, *fingerprints_for(cls)[OWN_CLASS])):
+    if not set(versions.past).isdisjoint(_fingerprints_with_id(cls)):
         return True
     return not set(versions.current[OWN_CLASS]).isdisjoint(_own_class(handle, versions, cls).fingerprints)
 
 
+def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerprints]:
+    """Return the fingerprints of those stored classes whose version in this process an object of ``cls`` has never had.
+
+    This blocks for a read, which does not search the object's state. Of a family's shards it asks only the handle's
+    own, since the others may be down.
+    """
+    try:
+        versions = read_versions(handle, with_stored=True, is_quick=True)
+    except NoSuchObject:  # It has just been deleted, which the handle's first call reports.
+        return {}
+    if versions is None:
+        return {}
+    own = _fingerprints_with_id(class_to_send(cls, handle.concoord_info().about.module))
+    if set(own).isdisjoint(versions.current[OWN_CLASS]) and versions.has_had(OWN_CLASS, own):
+        return {}  # An old worker, whose stored classes the object need not have seen.
+    names = versions.classes.keys() - {OWN_CLASS}
+    if names and isinstance(handle, SpreadHandle):  # An upgrade gives only these classes to every shard.
+        names &= hinted_classes(cls).keys()
+    edited = {}
+    for name in sorted(names):
+        local = imported_class(name)
+        if local is None or not is_complete(local) or not _can_send(local):
+            continue
+        fingerprints = _fingerprints_with_id(local)
+        if versions.has_had(name, fingerprints):
+            continue
+        held = versions.classes[name]
+        if name in versions.current or len(_other_versions(handle, name, local, held, is_quick=True)) == len(held):
+            edited[name] = fingerprints
+    return edited
+
+
+def _fingerprints_with_id(cls: type) -> Fingerprints:
+    return encode_for_ensemble(cls).about.class_id, *fingerprints_for(cls)[OWN_CLASS]
+
+
+def _can_send(cls: type) -> bool:
+    """Return whether a class can be pickled. If not, no call of this process can pass a value of it."""
+    try:
+        encode_for_ensemble(cls)
+    except Exception:  # Whatever pickling raises.
+        logger.debug("%r cannot be sent.", cls, exc_info=True)
+        return False
+    return True
+
+
 def read_versions(
-    handle: Handle[Any], *, with_stored: bool = False, pickles: tuple[str, ...] = ()
+    handle: Handle[Any], *, with_stored: bool = False, pickles: tuple[str, ...] = (), is_quick: bool = False
 ) -> ObjectVersions | None:
     """Ask which code an object or a family has had. Return None if its ensemble's release is too old to tell."""
     info = handle.concoord_info()
-    question = ListVersions(info.family or info.object_id, with_stored, pickles)
+    question = ListVersions(info.family or info.object_id, with_stored, pickles, is_quick)
     try:
         answer = handle.concoord_connection().client.call(question, readonly=True, about=info)
     except OtherVersion:
@@ -84,26 +136,31 @@ def describe_deployment(
     stored = {f"{each.__module__}:{each.__qualname__}": each for each in classes}
     in_own_class = {name for name, _ in version_of(cls).uses} if goes_by_value(cls) else set()
     for name in versions.classes.keys() - stored.keys() - in_own_class - {OWN_CLASS}:
-        if (local := _find_class(name)) is not None:
+        if (local := find_class(name)) is not None:
             stored[name] = local
+    for name, hinted in hinted_classes(cls).items():
+        if name not in stored and name not in in_own_class and _can_send(hinted):
+            stored[name] = hinted
     parts = (
         _own_class(handle, versions, cls),
         *(_stored_class(handle, versions, name, stored[name]) for name in sorted(stored)),
         *_variables(versions, cls),
     )
-    return Deployment(parts, () if migrate is None else migrate_fingerprints(migrate))
+    if migrate is None:
+        return Deployment(parts)
+    return Deployment(parts, migrate_fingerprints(migrate), _may_hide_edit(handle, versions, cls))
 
 
 def migrate_fingerprints(migrate: Callable[[Any], object]) -> Fingerprints:
     """Return the version of a ``migrate`` function, followed by its fingerprints."""
     # Only functions have versions. A version covers the closure, so wrap a partial or a method in a lambda.
     function: Any = migrate if isinstance(migrate, FunctionType) else lambda: migrate
-    return function_version(function), *fingerprints_of(function)
+    return *versions_of_migrate(function), *fingerprints_of(function)
 
 
 def _own_class(handle: Handle[Any], versions: ObjectVersions, cls: type) -> CodePart:
     """Return the part for an object's class. If only this process can tell that it is current, add the object's id."""
-    fingerprints = encode_for_ensemble(cls).about.class_id, *fingerprints_for(cls)[OWN_CLASS]
+    fingerprints = _fingerprints_with_id(cls)
     recorded = versions.current[OWN_CLASS]
     if set(recorded).isdisjoint(fingerprints):
         info = handle.concoord_look_up()
@@ -123,15 +180,17 @@ def _stored_class(handle: Handle[Any], versions: ObjectVersions, name: str, cls:
     held = [] if name in versions.current else versions.classes.get(name, [])
     others = _other_versions(handle, name, cls, held)
     same = (each.id for each in held if each.id not in others)
-    fingerprints = tuple(dict.fromkeys((local.about.class_id, *fingerprints_for(cls)[OWN_CLASS], *same)))
+    fingerprints = tuple(dict.fromkeys((*_fingerprints_with_id(cls), *same)))
     return CodePart(name, fingerprints, others, local.encoded)
 
 
-def _other_versions(handle: Handle[Any], name: str, cls: type, held: Sequence[HeldClass]) -> Fingerprints:
+def _other_versions(
+    handle: Handle[Any], name: str, cls: type, held: Sequence[HeldClass], *, is_quick: bool = False
+) -> Fingerprints:
     """Return the ids of those ``held`` versions of a class whose code is not that of ``cls``."""
     local = encode_for_ensemble(cls)
     ids = [each.id for each in held if each.id != local.about.class_id]
-    versions = read_versions(handle, with_stored=name != OWN_CLASS, pickles=(name,)) if ids else None
+    versions = read_versions(handle, with_stored=name != OWN_CLASS, pickles=(name,), is_quick=is_quick) if ids else None
     if versions is None:
         return tuple(ids)
     ours = _fingerprints_of_pickle(local.encoded)  # Unpickled too, since that changes caches and Ray tasks.
@@ -151,13 +210,28 @@ def _copy_of_task(data: bytes) -> Any:
     return CopyingUnpickler(io.BytesIO(pickle_of_parts(data))).load()
 
 
-def _find_class(full_name: str) -> type | None:
-    """Return this program's class "module:Class", which may need an import. None if it has none to send by value."""
-    module, _, qualname = full_name.partition(":")
-    with suppress(ModuleNotFoundError):  # Another program has stored the values.
-        importlib.import_module(module)
-    cls = found_at(module, qualname)
-    return cls if isinstance(cls, type) and goes_by_value(cls) else None
+def _may_hide_edit(handle: Handle[Any], versions: ObjectVersions, cls: type) -> bool:
+    """Return whether only the user's code that Ray tasks import can explain why a class has another id than the object.
+
+    A task's pickle has just the names of such code. So without fingerprints, an edit there looks like a docstring.
+    """
+    local = encode_for_ensemble(cls)
+    if not local.may_call_ray or versions.current[OWN_CLASS][1:] or local.about.class_id in versions.current[OWN_CLASS]:
+        return False
+    (held,) = (read_versions(handle, pickles=(OWN_CLASS,)) or versions).classes[OWN_CLASS]
+    imported: list[Any] = []
+
+    def load_task(data: bytes) -> Any:
+        task = _copy_of_task(data)
+        used = code_used_by(task[0])
+        imported.extend(code for code in used if found_at(code.__module__, getattr(code, "__qualname__", "")) is code)
+        return task
+
+    def fingerprint_of(pickled: bytes) -> bytes:
+        return exact_fingerprint(ClassTable({}).load(pickled), load_task)
+
+    theirs = call_or_empty(fingerprint_of, held.pickled)
+    return bool(imported) and theirs == call_or_empty(fingerprint_of, local.encoded)
 
 
 def _variables(versions: ObjectVersions, cls: type) -> Iterator[CodePart]:

@@ -26,8 +26,10 @@ class Expectation(msgspec.Struct, frozen=True):
     fingerprints: Fingerprints
     #: The ``max_concurrency`` of the class's decorator; 0 if any will do.
     limit: int = 0
-    #: Whether the object is known to have had the class, so that only the limit is in question.
+    #: Whether the object is known to have had the class, so that only the limit and ``stored`` are in question.
     has_class: bool = False
+    #: The fingerprints of the stored classes that an upgrade must deploy too, by their names.
+    stored: dict[str, Fingerprints] = {}
 
     def encode(self) -> str:
         """Return the text for ``ObjectInfo.given``."""
@@ -60,4 +62,5 @@ def _is_met(expected: Expectation, handle: Any, object_id: int) -> bool:
     versions = msgspec.msgpack.decode(answer, type=ObjectVersions)
     if set(versions.current[OWN_CLASS]).isdisjoint(expected.fingerprints):
         return not set(versions.past).isdisjoint(expected.fingerprints)
-    return expected.limit in (0, *versions.limits)
+    has_stored = all(versions.has_had(name, fingerprints) for name, fingerprints in expected.stored.items())
+    return has_stored and expected.limit in (0, *versions.limits)

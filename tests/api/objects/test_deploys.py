@@ -185,6 +185,98 @@ def test_an_edit_of_a_stored_class_is_deployed(
     assert buffer.fresh(5) == ([2, 3, 5], 0)
 
 
+@pytest.mark.parametrize("is_family", [False, True])
+@pytest.mark.parametrize(
+    ("imports", "hint"),
+    [
+        ("from models import Rollout", "Rollout"),
+        ("import models", "list['models.Rollout'] | None"),
+        ("import models; Rollouts = tuple[models.Rollout, 'Rollouts']", "Rollouts"),
+        ("if False: from models import Rollout as Run", "Run"),
+    ],
+)
+def test_an_old_worker_does_not_choose_the_version_of_a_hinted_class(
+    release: Release, concoord_local: LocalEnsemble, imports: str, hint: str, *, is_family: bool
+) -> None:
+    def load(*edits: str) -> tuple[Any, Any]:
+        rollout = release(ROLLOUT, *edits, name="models").Rollout
+        return rollout, release(BUFFER, ": Rollout", f": {hint}", "def migrate", f"{imports}\ndef migrate")
+
+    _, shop = load()
+    named = shop.Buffer.options(name="buffer")
+    buffers = [*map(named.keyed().__getitem__, "ab")] if is_family else [named.remote()]
+    buffers[0].fresh(0)
+    _, shop = load("40", "1")
+    concoord.upgrade("buffer", shop.Buffer, shop.migrate, release=2)
+    concoord_local.restart()
+    old, _ = load()
+    for buffer in buffers:
+        buffer.add(old(2))
+        assert buffer.fresh(5) == ([], 0)
+    assert concoord.inspect("buffer").version == 1
+
+
+def test_a_class_that_the_first_key_has_received_is_deployed_for_all_keys(release: Release) -> None:
+    shop = release(BUFFER)
+    buffers = shop.Buffer.options(name="buffers").keyed()
+    buffers["a"].add(release(ROLLOUT, "40", "1", name="models").Rollout(2))
+    concoord.upgrade(buffers, shop.Buffer, release=2)
+    buffers["b"].add(release(ROLLOUT, name="models").Rollout(2))
+    assert buffers["b"].fresh(5) == ([], 0)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        "@concoord.replicated\nclass Rollout:\n    def f(self): return 40",
+        "class Rollout:\n    file = (x for x in [40])",
+        "class Rollout:\n    def f(self): return NOT_YET_DEFINED + 40",
+    ],
+    ids=["replicated", "unpicklable", "incomplete"],
+)
+def test_a_hinted_class_that_cannot_arrive_is_no_part_of_a_release(release: Release, other: str) -> None:
+    edits = "def migrate", f"{other}\ndef migrate"
+    buffer = release(BUFFER, *edits).Buffer.options(name="buffer").remote()
+    for limit in "40", "1":
+        assert concoord.upgrade(buffer, release(BUFFER, *edits, "40", limit).Buffer, release=1).fresh(0) == ([], 0)
+
+
+@pytest.mark.parametrize("is_family", [False, True])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_get_if_exists_refuses_calls_until_an_edited_stored_class_is_deployed(
+    release: Release, concoord_local: LocalEnsemble, *, is_family: bool, is_restarted: bool
+) -> None:
+    def start(*edits: str) -> tuple[Any, Any]:
+        rollout = release(ROLLOUT, *edits, name="models").Rollout
+        return rollout, named.keyed()["a"] if is_family else named.remote()
+
+    shop = release(BUFFER)
+    named = shop.Buffer.options(name="buffer", get_if_exists=True)
+    old, buffer = start()
+    buffer.add(old(2))
+    if is_restarted:
+        concoord_local.restart()
+    for no_edit in (), ("now):", 'now):\n        "Whether it is too old."'), ("40", "NOT_YET_DEFINED"):
+        assert start(*no_edit)[1].fresh(5) == ([2], 0)
+    _, never_deployed = start("40", "2")
+    _, edited = start("40", "1")
+    with pytest.raises(concoord.ObjectExists, match=r"another version of models\.Rollout.*upgrade\('buffer', Buffer\)"):
+        edited.fresh(5)
+    concoord.upgrade("buffer", shop.Buffer)
+    assert edited.fresh(5) == start("40", "1")[1].fresh(5) == start()[1].fresh(5) == ([], 0)
+    for refused in never_deployed, start("40", "2")[1]:
+        with pytest.raises(concoord.ObjectExists):
+            refused.fresh(5)
+
+
+def test_an_old_worker_need_not_have_the_objects_stored_classes(release: Release) -> None:
+    release(BUFFER).Buffer.options(name="buffer").remote()
+    buffer = concoord.upgrade("buffer", release(BUFFER, "[], 0", "[], 1").Buffer)
+    buffer.add(release(ROLLOUT, "40", "1", name="models").Rollout(2))
+    release(ROLLOUT, name="models")
+    assert release(BUFFER).Buffer.options(name="buffer", get_if_exists=True).remote().fresh(5) == ([], 0)
+
+
 def test_the_values_of_a_map_are_upgraded(release: Release) -> None:
     rollouts = concoord.Map.options(name="rollouts").remote()
     rollouts.set("a", release(ROLLOUT, name="models").Rollout(2))

@@ -142,6 +142,48 @@ def test_an_earlier_releases_ensemble_repeats_no_migration(release: Release, mon
     assert concoord.upgrade(till, extended.Till, extended.to_cents).read() == 300
 
 
+CONVERSION = """
+    def to_cents(till):
+        if getattr(till, "unit", None) is None:
+            scale(till, 100)
+
+    def scale(till, factor):
+        till.total *= factor
+"""
+_OF_MIGRATE = "def to_cents(till):", 'def to_cents(till):\n    "Convert."'
+_OF_HELPER = "factor):", 'factor):\n    "Multiply."'
+
+
+def _migrated_by_an_earlier_release(release: Release, *edits: str) -> tuple[Any, Any]:
+    """Return an object that has recorded only the version of its ``migrate`` function, and its class."""
+    till = (
+        release(TILL, "def read(self):", "def old(self): ...\n    def read(self):").Till.options(name="till").remote()
+    )
+    cls = release(TILL).Till
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("concoord_ray.api.objects.deploying.read_versions", lambda *_, **__: None)
+        concoord.upgrade(till, cls, release(CONVERSION, *edits, name="conversion").to_cents)
+    return till, cls
+
+
+@pytest.mark.parametrize(
+    ("before", "added"),
+    [((), _OF_MIGRATE), ((), _OF_HELPER), ((), _OF_MIGRATE + _OF_HELPER), (_OF_HELPER, _OF_MIGRATE)],
+)
+def test_a_docstring_does_not_hide_an_earlier_releases_migration(
+    release: Release, before: tuple[str, ...], added: tuple[str, ...]
+) -> None:
+    till, cls = _migrated_by_an_earlier_release(release, *before)
+    assert concoord.upgrade(till, cls, release(CONVERSION, *before, *added, name="conversion").to_cents).read() == 300
+
+
+def test_a_migration_that_may_have_run_is_not_said_to_be_new(release: Release) -> None:
+    till, cls = _migrated_by_an_earlier_release(release)
+    with pytest.raises(concoord.UpgradeRefused, match=r"may be this one.*remove migrate.*converted twice"):
+        concoord.upgrade(till, cls, release(CONVERSION, "100", "10", name="conversion").to_cents)
+    assert concoord.upgrade(till, cls).read() == 300
+
+
 @names
 def test_the_methods_of_a_script_count(concoord_local: LocalEnsemble, name: str | None) -> None:
     def run_script(price: int) -> Any:
@@ -201,6 +243,20 @@ def test_a_docstring_is_no_edit_of_a_class_with_ray_tasks(release: Release, line
 def test_an_edited_ray_task_is_a_new_version(release: Release, edit: tuple[str, str], name: str | None) -> None:
     trainer = release(TRAINER).Trainer.options(name=name).remote()
     assert concoord.upgrade(trainer, release(TRAINER, *edit).Trainer).concoord_info().version == 2
+
+
+_WITH_HELPER = "print(x * RATE + 5)", "print(score(x))\n\ndef score(x):\n    return x + 5"
+
+
+@pytest.mark.usefixtures("pickled_tasks")
+def test_a_migration_is_not_skipped_if_a_helper_that_a_task_imports_may_be_edited(release: Release) -> None:
+    trainer, other = (release(TRAINER, *_WITH_HELPER).Trainer.remote() for _ in range(2))
+    edited = release(TRAINER, *_WITH_HELPER, "+ 5", "+ 6").Trainer
+    with pytest.raises(concoord.UpgradeRefused, match="code that its Ray tasks import"):
+        concoord.upgrade(trainer, edited, _fails)
+    concoord.upgrade(trainer, edited)
+    documented = release(TRAINER, *_WITH_HELPER, "def train(self):", 'def train(self):\n        "Do it."').Trainer
+    assert concoord.upgrade(other, documented, _fails).concoord_info().version == 1
 
 
 def test_a_task_that_cannot_be_loaded_counts_as_edited(release: Release) -> None:

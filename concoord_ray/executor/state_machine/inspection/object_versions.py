@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -21,12 +21,15 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES,
 from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_as_imported
 from concoord_ray.runtime.pickling.state.probe_pickling import instances_in
 from concoord_ray.runtime.pickling.state.state import StatePickler, named
+from concoord_ray.runtime.pickling.user_code.user_code import Code
 from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.opaque_values import OpaqueClass, has_opaque_classes
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The status shows the releases of this many objects.
 _MAX_RELEASES = 20
+#: The name and id of a class, and a function that pickles it.
+_StoredClass = tuple[str, bytes, Any]
 
 
 def list_versions(state: ReplicatedState, command: ListVersions) -> bytes | Answer:
@@ -36,9 +39,9 @@ def list_versions(state: ReplicatedState, command: ListVersions) -> bytes | Answ
         return no_such_id(command.object_id)
     # For each part, a function for each version that returns its pickle.
     held: dict[str, dict[bytes, Any]] = {OWN_CLASS: {record.info.about.class_id: partial(_pickled, record.code.cls)}}
-    for member in state.keyed_objects.with_members(command.object_id) if command.with_stored else ():
-        for name, class_id, pickled in _stored_classes(member):
-            held.setdefault(name, {}).setdefault(class_id[:ID_BYTES], pickled)
+    stored = _stored_classes(state, record, is_quick=command.is_quick) if command.with_stored else ()
+    for name, class_id, pickled in stored:
+        held.setdefault(name, {}).setdefault(class_id[:ID_BYTES], pickled)
     classes = {
         name: [
             HeldClass(class_id, (call_or_empty(pickled) or b"") if name in command.pickles else b"")
@@ -69,20 +72,35 @@ def release_notices(objects: ObjectTable) -> list[TimedNotice]:
     return [TimedNotice(f"{'; '.join(texts)}.")] if texts else []
 
 
-def _stored_classes(record: Record) -> Iterator[tuple[str, bytes, Any]]:
-    """Yield the name and id of each class that an object was given in values, and a function that pickles it.
+def _stored_classes(state: ReplicatedState, record: Record, *, is_quick: bool) -> Iterator[_StoredClass]:
+    """Yield the classes that an object, or any key of a family, was given in values."""
+    for member in [record] if is_quick else state.keyed_objects.with_members(record.info.object_id):
+        seen = {member.code.stored.full_name, *member.code.names}
+        yield from _classes_in(member.group.codes, seen)
+        if not is_quick:
+            yield from _opaque_classes(member, seen)
+    if record.info.is_family:
+        of_keys = (code for code in state.objects.library.codes.values() if record.info.object_id in code.families)
+        # The index may list versions that no key has any more, so the family's own versions take precedence.
+        yield from _classes_in(of_keys, {name for code in record.group.codes for name in code.names})
+
+
+def _classes_in(codes: Iterable[Code], seen: set[str]) -> Iterator[_StoredClass]:
+    """Yield the classes whose names are not in ``seen``, and add those names.
 
     Of several versions of a class, only the first is listed, since arriving values are converted to it.
     """
-    seen = {record.code.stored.full_name, *record.code.names}
-    for code in record.group.codes:
+    for code in codes:
         if code.cls is None and code.stored.full_name not in seen:
             yield code.stored.full_name, code.id, bytes
         for name, cls in code.names.items():
             if name not in seen and (version := received_version(cls)) is not None:
                 yield name, version.id, partial(_pickled, cls)
         seen.update((code.stored.full_name, *code.names))
-    # A container keeps most values as bytes, and records nothing about them, which would slow down its calls.
+
+
+def _opaque_classes(record: Record, seen: set[str]) -> Iterator[_StoredClass]:
+    """Search a container's values, which it keeps as bytes. Recording their classes would slow down its calls."""
     if record.info.about.stores and record.is_usable and has_opaque_classes():
         mark(record.info.object_id, "__getstate__")
         for opaque in instances_in([record.instance], {OpaqueClass}):

@@ -13,6 +13,7 @@ from concoord_ray.executor.state_machine.tables.answers import value
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OTHER_LIMIT, Create, MethodFlag, any_has
+from concoord_ray.protocol.deployments import HAS_STORED_CLASSES
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.runtime.pickling.digests.constructor_arguments import is_hashed, texts_differ
 from concoord_ray.runtime.pickling.digests.object_settings import BUILTIN_SETTINGS, IGNORED_LIMIT
@@ -38,6 +39,8 @@ def answer_if_as_described(record: Record, command: Create) -> Answer:
         # The existing limit stays, so report it. A caller without fingerprints knows only ``OTHER_LIMIT``.
         is_excused = command.fingerprints and OTHER_LIMIT in live and _has_unknown_past(record, OTHER_LIMIT, "")
         given[IGNORED_LIMIT if is_excused else OTHER_LIMIT] = str(record.max_concurrency)
+    if command.fingerprints and len(record.group.codes) > 1:
+        given[HAS_STORED_CLASSES] = ""
     return value(info if given == info.given else replace(info, given=given))
 
 

@@ -128,6 +128,18 @@ class _UpgradeDecision:
                 f"have had this migrate function. Nothing has changed. If the data need it, upgrade once with "
                 f"force=True (--force), which runs it. Otherwise upgrade once without migrate."
             )
+        if ran and not self._history.last_migrate:  # Only their versions are recorded, and no fingerprints.
+            raise UpgradeRefused(
+                f"{named(record.info)} has this version of its class already, and has had a migrate function that may "
+                f"be this one, with other docstrings or libraries. Nothing has changed. If it is, remove migrate, or "
+                f"the data would be converted twice. Only if it is new, run it once with force=True (--force)."
+            )
+        if record.migrations is None and self._deployment.may_hide_edit:
+            raise UpgradeRefused(
+                f"{named(record.info)} has this class already, except perhaps for code that its Ray tasks import. "
+                f"Nothing has changed. If its data need this migrate function, upgrade once with force=True "
+                f"(--force), which runs it. Otherwise remove migrate."
+            )
         if record.migrations is None:  # The object was created with this class, so it has no older data.
             return False
         raise UpgradeRefused(

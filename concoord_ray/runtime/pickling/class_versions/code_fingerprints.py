@@ -77,6 +77,11 @@ def received_fingerprints(code: Any, load_task: _TaskLoader | None = None) -> tu
     return _fingerprints(code, (read_bytecode, _read_attached_lines), load_task)
 
 
+def exact_fingerprint(code: Any, load_task: _TaskLoader) -> bytes:
+    """Return a fingerprint of an unpickled class that a docstring or another compiler changes if they change its id."""
+    return _WrittenGraph(code, lambda part: part.co_code.hex() + read_bytecode(part), load_task).id_of(0)
+
+
 def _fingerprints(code: Any, readers: Iterable[_Reader], load_task: _TaskLoader | None = None) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys(_WrittenGraph(code, read, load_task).id_of(0) for read in readers))
 

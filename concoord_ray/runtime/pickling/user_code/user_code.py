@@ -99,6 +99,7 @@ class Code:
         "classes",
         "cls",
         "exports",
+        "families",
         "id",
         "interface",
         "is_builtin",
@@ -129,6 +130,8 @@ class Code:
         #: A cache of the Ray tasks and actor classes among the variables, by name.
         self.tasks: dict[str, RemoteTask] | None = None
         self.shared = SharedValues({})  # Warns when a method changes a variable, since all objects share it.
+        #: The families with a key that was given this class in a value. Only reads use it: replicas may differ in it.
+        self.families: set[int] = set()
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
