@@ -99,7 +99,9 @@ def report(name: str) -> dict[str, Any]:
 def declarations(handle: Any) -> dict[str, Any]:
     """Return the stored flags and the signature of each method of a user's class."""
     methods = handle.concoord_info().methods
-    named = {name: sorted(flag.name for flag in MethodFlag if flags & flag) for name, flags in methods.items()}
+    renamed = {"ACQUIRES": "TAKES", "RELEASES": "GIVES_BACK"}  # The golden transcripts have the earlier names.
+    names = {flag: renamed.get(name, name) for name, flag in MethodFlag.__members__.items()}
+    named = {name: sorted(names[flag] for flag in MethodFlag if flags & flag) for name, flags in methods.items()}
     return {name: (flags, str(inspect.signature(getattr(handle, name)))) for name, flags in named.items()}
 
 
