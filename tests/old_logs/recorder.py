@@ -18,6 +18,8 @@ MAX_BYTES = 1 << 20
 _encode = msgspec.msgpack.encode
 _init, _apply_batch, _restore = StateMachine.__init__, StateMachine.apply_batch, StateMachine.restore
 _logs = {}
+#: The machines that a test's timeout has stopped within a slot. Their later slots would follow a gap.
+_interrupted = set()
 
 
 def init(machine, ensemble, config=None, **options):
@@ -26,12 +28,16 @@ def init(machine, ensemble, config=None, **options):
 
 
 def record(machine, step):
-    if machine in _logs and len(steps := _logs[machine][-1]) < MAX_STEPS:
+    if machine in _logs and machine not in _interrupted and len(steps := _logs[machine][-1]) < MAX_STEPS:
         steps.append(step)
 
 
 def apply_batch(machine, slot, batch, fault_records=()):
-    _apply_batch(machine, slot, batch, fault_records)
+    try:
+        _apply_batch(machine, slot, batch, fault_records)
+    except BaseException:
+        _interrupted.add(machine)
+        raise
     record(machine, (slot, _encode(batch), _encode(fault_records)))
 
 
@@ -46,6 +52,7 @@ StateMachine.__init__, StateMachine.apply_batch, StateMachine.restore = init, ap
 @pytest.fixture(autouse=True)
 def recorded(request):
     _logs.clear()
+    _interrupted.clear()
     yield
     log = max(_logs.values(), key=lambda log: len(log[-1]), default=None)
     if log is not None and len(log[-1]) > 2 and len(data := pickle.dumps((request.node.nodeid, *log))) <= MAX_BYTES:

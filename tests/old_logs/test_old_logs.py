@@ -38,7 +38,10 @@ def record(old: Path, cache: Path) -> None:
     """Put the logs of a release's tests into ``cache``, with the results of two replays by that release."""
     shutil.copy(HERE / "recorder.py", old)
     (logs := cache / "logs").unlink(missing_ok=True)
-    tests = "-m", "pytest", "-q", "--tb=line", "--timeout=3", "-p", "recorder", "-m", "not (ray or weekly)", *SOURCES
+    # A test that is cut short can crash or hang its process. xdist then goes on in a new one.
+    limits = "--timeout=3", "-n1", "--max-worker-restart=10", "-ofaulthandler_timeout=60"
+    options = "-q", "--tb=line", "-p", "recorder", *limits, "-ofaulthandler_exit_on_timeout=true"
+    tests = "-m", "pytest", *options, "-m", "not (ray or weekly)", *SOURCES
     run(old, *tests, check=False, RECORDED_LOGS=str(logs))  # A test that fails or is cut short leaves a log too.
     run(old, HERE / "player.py", logs, cache / "old")
     run(old, HERE / "player.py", logs, cache / "old_again", cache / "old")
