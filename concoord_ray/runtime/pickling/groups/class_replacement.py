@@ -150,8 +150,9 @@ class Rebuild(Reader):
             self._fills_defaults = True
             loaded = self._load_with_old_helpers(data)
         code = self._codes[0]
-        is_family = group.objects[group.first_id].info.is_family  # Its instance only has the constructor's arguments.
-        for instance in loaded.instances.values():
+        for object_id, record in group.objects.items():
+            instance = loaded.instances[object_id]
+            is_family = record.info.is_family  # Its instance only has the constructor's arguments.
             if code.id != self._replaced and not is_family and type(instance) not in (code.cls, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # A custom ``__reduce__`` has named the old class.
         self._move_frames(loaded)
