@@ -53,7 +53,7 @@ def resets_cache(change: Operation, fill: Operation) -> bool:
 def _records_warning(change: Operation, operations: Sequence[Operation]) -> bool:
     """Return whether a function does nothing but warn, and add the key, if a container lacks that key."""
     is_adding = change.action is Action.SET_ITEM or change.target.name in ("add", "append")
-    tested = (each.target for each in operations if each.action is Action.TEST and each.arguments)
+    tested = [each.target for each in operations if each.action is Action.TEST and each.arguments]
     if not (change.detour and is_adding and changed_value(change) in tested):
         return False
     others = [each for each in operations if each.detour == change.detour and each != change]

@@ -47,7 +47,7 @@ class SharedStateSearch:
         if frame.key in self._suspects or len(self._suspects) >= _MAX_FRAMES or not self._is_users(frame.function):
             return self._suspects.get(frame.key, [])
         suspects = self._suspects[frame.key] = []  # This ends a recursion.
-        changes = []
+        changes: list[SharedChange] = []
         for operation in frame.operations:
             if description := self._changed_variable(operation, frame):
                 change = SharedChange(frame.function, operation, description)
@@ -57,7 +57,7 @@ class SharedStateSearch:
         inlined = inline_helpers(frame, self._resolver, self._is_users) if changes else []
         operations = [each.operation for each in inlined]
         for change in changes:
-            uses = [each.operation for each in inlined if (each.function, each.original) == change[:2]]
+            uses = [each.operation for each in inlined if each[:2] == change[:2]]
             is_fill = uses and all(maintains_cache(use, operations) for use in uses)
             (self._fills if is_fill else suspects).append(change)
         return suspects

@@ -158,18 +158,19 @@ def _find_detours(steps: list[dis.Instruction]) -> dict[int, int]:
 
     def destination(index: int) -> int:
         """Skip jumps and padding. Every ``return None`` counts as the end of the code."""
+        step = steps[index]
         for _ in steps:  # An empty loop may jump to itself.
-            step = steps[index]
             if step.opname in _PADDING:
                 index += 1
             elif step.opname in _JUMPS:
                 index = index_of[step.argval]
             else:
                 break
+            step = steps[index]
         is_returned = step.opname == "LOAD_CONST" and steps[index + 1].opname == "RETURN_VALUE"
         return len(steps) if (is_returned or step.opname == "RETURN_CONST") and step.argval is None else index
 
-    detours = {}
+    detours: dict[int, int] = {}
     for index, step in enumerate(steps):
         if step.opname.startswith("POP_JUMP"):
             for start, other in permutations((destination(index + 1), destination(index_of[step.argval]))):
