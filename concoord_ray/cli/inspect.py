@@ -75,7 +75,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
     return {
         **{name: use.pop(name) for name in ("object_id", "name", "class_name")},  # Popped, so that they come first.
         "class": report.origin,
-        "source": info.about.location or None,  # The class's "file:line".
+        "source": info.about.place or None,  # The class's "file:line".
         "version": info.about.class_id.hex(),
         "version_number": info.version,
         "release": report.release or None,
@@ -107,7 +107,7 @@ def report_as_text(report: ObjectReport) -> str:
     methods = [f"{name} ({kind})" if kind else name for name, kind in kinds.items()]
     rows = [
         ("class", report.origin),
-        ("source", info.about.location or "comes with concoord_ray"),  # Built-in classes record no "file:line".
+        ("source", info.about.place or "comes with concoord_ray"),  # Built-in classes record no "file:line".
         ("version", f"{info.version} ({info.about.class_id.hex()[:6]})"),
         *([("release", printable(report.release))] if report.release else []),
         ("methods", ", ".join(methods)),

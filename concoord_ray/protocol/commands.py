@@ -307,7 +307,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     #: ``Create.class_id``.
     class_id: bytes = b""
     #: Its source location, "file:line", or empty if unknown. For a library's class, a hash of its package follows.
-    location: str = ""
+    place: str = ""
     #: By method name; empty for a built-in class, and only the summary line for a method inherited from one. A name
     #: that is not in the object's methods is a class method that only callers may run, and its text says why.
     help: dict[str, Help] = {}

@@ -257,7 +257,7 @@ def report(**about: Any) -> ObjectReport:
 
 
 def test_a_report_as_text_has_the_holders_and_the_class() -> None:
-    assert report_as_text(report(location="/srv/books.py:12")).splitlines() == [
+    assert report_as_text(report(place="/srv/books.py:12")).splitlines() == [
         "ledger (Lock): held",
         HELD,
         "",

@@ -83,7 +83,7 @@ JOB = "a cluster/a job"
 def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
     """Return the command that the decorator sends to create an object, without the path of its source."""
     command = concoord.ReplicatedClass[..., Any](cls, name=name)._build_command(args, kwargs)
-    about = msgspec.structs.replace(command.about, location="")
+    about = msgspec.structs.replace(command.about, place="")
     return msgspec.structs.replace(command, owner="main", about=about, creator=Creator("", "app.py", 1))
 
 

@@ -165,7 +165,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         }
         about = About(
             class_id=class_id,
-            location=with_package_hash(cls, location),
+            place=with_package_hash(cls, location),
             help=helps | {name: Help(reason, None) for name, reason in refused.items()},
             module=authors_module(cls),
             source=_source_digest(cls),

@@ -51,7 +51,7 @@ def expecting_class(handle: Handle[Any], cls: type, creation: Create) -> Handle[
     sent = class_to_send(cls, info.about.module)  # Older objects store a library's class by value.
     about = encode_for_ensemble(sent).about
     if not has_class:
-        difference = f"another version of its class{_at(info.about.location)} than this program's{_at(about.location)}"
+        difference = f"another version of its class{_at(info.about.place)} than this program's{_at(about.place)}"
     elif stored:
         difference = f"another version of {' and '.join(stored).replace(':', '.')} than this program's"
     else:

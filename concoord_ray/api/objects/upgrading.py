@@ -275,7 +275,7 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
         class_name=cls.__name__,
         cls=new_class.encoded,
         methods=with_call_order(cls, new_class.methods, decorated.options),  # Flags, with the options' call ordering.
-        about=replace(new_class.about, location=with_package_hash(cls, new_class.about.location)),
+        about=replace(new_class.about, place=with_package_hash(cls, new_class.about.place)),
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
         class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),

@@ -151,7 +151,7 @@ class _UpgradeDecision:
     def _has_other_package(self) -> bool:
         """Return whether a library's class is of another release of its package than at the object's last upgrade."""
         old, new = self._record.info.about, self._command.about
-        hashes = [about.location.partition(PACKAGE_HASH)[2] for about in (old, new)]
+        hashes = [about.place.partition(PACKAGE_HASH)[2] for about in (old, new)]
         return all(hashes) and (hashes[0], old.source) != (hashes[1], new.source)
 
     def _decided(self, *, is_new_version: bool, runs_migrate: bool) -> DecidedUpgrade:

@@ -13,7 +13,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import received_
 
 #: The class attribute that marks the empty subclass that is replicated in place of a library's class.
 LIBRARY_MARK = "__concoord_library_subclass__"
-#: In the ``About.location`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
+#: In the ``About.place`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
 #: field, and a change of ``About.source`` would count as an edit.
 PACKAGE_HASH = ", package hash "
 

@@ -236,7 +236,7 @@ OTHER_VALUES: dict[type, dict[str, Any]] = {
         "class_name": "Another",
         "methods": {"another": 0},
         "given": {"limit": "2"},
-        "about": About(location="another"),
+        "about": About(place="another"),
         "version": 2,
         "family": 99,
         "key_text": "another",
