@@ -104,3 +104,18 @@ def parts_for_fingerprint(code: CodeType) -> list[Any]:
     """Return the values to hash for the code of an anonymous function in a call's arguments."""
     parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     return [code.co_code, code.co_consts, code.co_names, code.co_argcount, parameters]
+
+
+def without_docstring(code: CodeType) -> CodeType:
+    """Return the bytecode that a function's source would have without its docstring."""
+    constants = code.co_consts
+    of_none = next((index for index, constant in enumerate(constants) if constant is None), 0)
+    loads = [(step.offset, step.arg or 0) for step in dis.get_instructions(code) if step.opcode in dis.hasconst]
+    has_docstring = of_none and type(constants[0]) is str and all(index for _, index in loads)
+    # An index above 255 takes two instructions.
+    if not has_docstring or len(constants) > 256 or sys.version_info >= (3, 14):
+        return code
+    steps = bytearray(code.co_code)
+    for offset, index in loads:
+        steps[offset + 1] = 0 if index == of_none else index - (index > of_none)
+    return code.replace(co_code=bytes(steps), co_consts=(None, *constants[1:of_none], *constants[of_none + 1 :]))

@@ -5,14 +5,14 @@ Up to Python 3.13, a first docstring takes the place of None among a function's 
 
 from __future__ import annotations
 
-import dis
 import hashlib
 from types import CodeType, FunctionType
 from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, CodeGraph, function_version
+from concoord_ray.interpreter.cpython.code_objects import without_docstring
+from concoord_ray.runtime.pickling.class_versions.code_versions import CodeGraph, function_version
 
 
 def versions_of_migrate(function: FunctionType) -> tuple[bytes, ...]:
@@ -35,19 +35,5 @@ class _UndocumentedGraph(CodeGraph):
     @override
     def _substitute(self, seen: dict[int, Any], value: Any) -> list[Any] | None:
         if type(value) is CodeType and (self._only is None or value is self._only):
-            value = _without_docstring(value)
+            value = without_docstring(value)
         return super()._substitute(seen, value)
-
-
-def _without_docstring(code: CodeType) -> CodeType:
-    """Return the bytecode that a function's source would have without its docstring."""
-    constants = code.co_consts
-    of_none = next((index for index, constant in enumerate(constants) if constant is None), 0)
-    loads = [(step.offset, step.arg or 0) for step in dis.get_instructions(code) if step.opcode in dis.hasconst]
-    has_docstring = of_none and type(constants[0]) is str and all(index for _, index in loads)
-    if PYTHON >= (3, 14) or not has_docstring or len(constants) > 256:  # A larger index takes two instructions.
-        return code
-    steps = bytearray(code.co_code)
-    for offset, index in loads:
-        steps[offset + 1] = 0 if index == of_none else index - (index > of_none)
-    return code.replace(co_code=bytes(steps), co_consts=(None, *constants[1:of_none], *constants[of_none + 1 :]))
