@@ -119,3 +119,8 @@ def without_docstring(code: CodeType) -> CodeType:
     for offset, index in loads:
         steps[offset + 1] = 0 if index == of_none else index - (index > of_none)
     return code.replace(co_code=bytes(steps), co_consts=(None, *constants[1:of_none], *constants[of_none + 1 :]))
+
+
+def instructions_in_hex(code: CodeType) -> str:
+    """Return the exact instructions, which a docstring or another compiler may change."""
+    return code.co_code.hex()

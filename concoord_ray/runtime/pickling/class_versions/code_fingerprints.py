@@ -21,7 +21,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.interpreter.cpython.code_objects import comparison_key, nested_code
+from concoord_ray.interpreter.cpython.code_objects import comparison_key, instructions_in_hex, nested_code
 from concoord_ray.interpreter.cpython.variable_uses import changed_by
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import functions_in
@@ -79,7 +79,7 @@ def received_fingerprints(code: Any, load_task: _TaskLoader | None = None) -> tu
 
 def exact_fingerprint(code: Any, load_task: _TaskLoader) -> bytes:
     """Return a fingerprint of an unpickled class that a docstring or another compiler changes if they change its id."""
-    return _WrittenGraph(code, lambda part: part.co_code.hex() + read_bytecode(part), load_task).id_of(0)
+    return _WrittenGraph(code, lambda part: instructions_in_hex(part) + read_bytecode(part), load_task).id_of(0)
 
 
 def _fingerprints(code: Any, readers: Iterable[_Reader], load_task: _TaskLoader | None = None) -> tuple[bytes, ...]:
