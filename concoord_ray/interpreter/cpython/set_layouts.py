@@ -9,8 +9,8 @@ it. Python has no API for that, so this module reads and writes the table as ``s
 
 **Applying a layout only moves a set's existing members.** No reference count changes, and the old table is restored
 unless every member is found in the new table. Lookups fail under another hash seed or Python, and for members that hash
-by address. The set then stays as pickle built it, which is the same on all replicas that load these bytes. All sets
-stay that way if this Python fails the self-test.
+by address. The set then stays as pickle built it, which except for such members is the same on all replicas that load
+these bytes. All sets stay that way if this Python fails the self-test.
 """
 
 from __future__ import annotations
