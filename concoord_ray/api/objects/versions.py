@@ -11,6 +11,7 @@ import io
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from types import FunctionType
 from typing import Any
 
@@ -29,6 +30,7 @@ from concoord_ray.runtime.class_members import is_builtin
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
     exact_fingerprint,
+    fingerprint_of_functions,
     fingerprints_of,
     received_fingerprints,
 )
@@ -71,8 +73,9 @@ def has_had_class(handle: Handle[Any], cls: type) -> bool:
 
 
 def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerprints]:
-    """Return the fingerprints of those stored classes whose version in this process an object of ``cls`` has never had.
+    """Return the fingerprints of those stored classes whose code in this process an object of ``cls`` has never had.
 
+    Only functions count: the value of a global or a default may differ between processes that have the same source.
     This blocks for a read, which does not search the object's state. Of a family's shards it asks only the handle's
     own, since the others may be down.
     """
@@ -80,12 +83,15 @@ def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerpri
         versions = read_versions(handle, with_stored=True, is_quick=True)
     except NoSuchObject:  # It has just been deleted, which the handle's first call reports.
         return {}
-    if versions is None:
+    # A release may have brought the object's first version of a class, and then an old worker's would look edited.
+    if versions is None or versions.release:
         return {}
     own = _fingerprints_with_id(class_to_send(cls, handle.concoord_info().about.module))
     if set(own).isdisjoint(versions.current[OWN_CLASS]) and versions.has_had(OWN_CLASS, own):
         return {}  # An old worker, whose stored classes the object need not have seen.
     names = versions.classes.keys() - {OWN_CLASS}
+    if cls.__module__ != "__main__":  # Other scripts use the object too, and may have unrelated classes of those names.
+        names = {name for name in names if not name.startswith("__main__:")}
     if names and isinstance(handle, SpreadHandle):  # An upgrade gives only these classes to every shard.
         names &= hinted_classes(cls).keys()
     edited = {}
@@ -94,10 +100,10 @@ def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerpri
         if local is None or not is_complete(local) or not _can_send(local):
             continue
         fingerprints = _fingerprints_with_id(local)
+        held = versions.classes[name]
         if versions.has_had(name, fingerprints):
             continue
-        held = versions.classes[name]
-        if name in versions.current or len(_other_versions(handle, name, local, held, is_quick=True)) == len(held):
+        if len(_other_versions(handle, name, local, held, is_lookup=True)) == len(held):
             edited[name] = fingerprints
     return edited
 
@@ -185,22 +191,32 @@ def _stored_class(handle: Handle[Any], versions: ObjectVersions, name: str, cls:
 
 
 def _other_versions(
-    handle: Handle[Any], name: str, cls: type, held: Sequence[HeldClass], *, is_quick: bool = False
+    handle: Handle[Any], name: str, cls: type, held: Sequence[HeldClass], *, is_lookup: bool = False
 ) -> Fingerprints:
-    """Return the ids of those ``held`` versions of a class whose code is not that of ``cls``."""
+    """Return the ids of those ``held`` versions of a class whose code is not that of ``cls``.
+
+    A lookup does not search the object's state, and takes versions with the same functions for the same.
+    """
     local = encode_for_ensemble(cls)
     ids = [each.id for each in held if each.id != local.about.class_id]
-    versions = read_versions(handle, with_stored=name != OWN_CLASS, pickles=(name,), is_quick=is_quick) if ids else None
+    if not ids:
+        return ()
+    versions = read_versions(handle, with_stored=name != OWN_CLASS, pickles=(name,), is_quick=is_lookup)
     if versions is None:
         return tuple(ids)
-    ours = _fingerprints_of_pickle(local.encoded)  # Unpickled too, since that changes caches and Ray tasks.
+    fingerprints_in = partial(_fingerprints_of_pickle, with_functions=is_lookup)
+    ours = fingerprints_in(local.encoded)  # Unpickled too, since that changes caches and Ray tasks.
     pickles = {each.id: each.pickled for each in versions.classes.get(name, [])}
-    return tuple(class_id for class_id in ids if ours.isdisjoint(_fingerprints_of_pickle(pickles.get(class_id, b""))))
+    return tuple(class_id for class_id in ids if ours.isdisjoint(fingerprints_in(pickles.get(class_id, b""))))
 
 
-def _fingerprints_of_pickle(pickled: bytes) -> set[bytes]:
+def _fingerprints_of_pickle(pickled: bytes, *, with_functions: bool) -> set[bytes]:
+    if not pickled:
+        return set()
     try:
-        return set(received_fingerprints(ClassTable({}).load(pickled), _copy_of_task)) if pickled else set()
+        cls = ClassTable({}).load(pickled)
+        fingerprints = set(received_fingerprints(cls, _copy_of_task))
+        return fingerprints | {fingerprint_of_functions(cls)} if with_functions else fingerprints
     except Exception:  # Whatever unpickling raises. A class that needs other libraries than ours is another version.
         logger.debug("A version of a class cannot be loaded here.", exc_info=True)
         return set()

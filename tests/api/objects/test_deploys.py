@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import sys
+import textwrap
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -275,6 +278,46 @@ def test_an_old_worker_need_not_have_the_objects_stored_classes(release: Release
     buffer.add(release(ROLLOUT, "40", "1", name="models").Rollout(2))
     release(ROLLOUT, name="models")
     assert release(BUFFER).Buffer.options(name="buffer", get_if_exists=True).remote().fresh(5) == ([], 0)
+
+
+@pytest.mark.parametrize("is_family", [False, True])
+@pytest.mark.parametrize("member", ["worker: str = WORKER", "def worker(self): return WORKER"])
+def test_a_stored_class_may_use_a_value_that_differs_between_workers(
+    release: Release, monkeypatch: pytest.MonkeyPatch, member: str, *, is_family: bool
+) -> None:
+    named = release(BUFFER).Buffer.options(name="buffer", get_if_exists=True)
+    edits = (
+        "@dataclass",
+        "import os\nWORKER = os.environ['WORKER']\n@dataclass",
+        "def stale",
+        f"{member}\n    def stale",
+    )
+    for number in 1, 2:
+        monkeypatch.setenv("WORKER", str(number))
+        rollout = release(ROLLOUT, *edits, name="models").Rollout
+        buffer = named.keyed()["a"] if is_family else named.remote()
+        buffer.add(rollout(number))
+    assert buffer.fresh(5) == ([1, 2], 0)
+
+
+def test_an_old_worker_goes_on_if_a_release_brought_the_first_version_of_a_stored_class(release: Release) -> None:
+    named = release(BUFFER).Buffer.options(name="buffer", get_if_exists=True)
+    buffer = concoord.upgrade(named.remote(), release(BUFFER).Buffer, release=2)
+    buffer.add(release(ROLLOUT, "40", "1", name="models").Rollout(2))
+    release(ROLLOUT, name="models")
+    assert named.remote().fresh(5) == ([], 0)
+
+
+def test_a_class_of_another_script_is_no_edit(release: Release, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_script(source: str) -> Any:
+        monkeypatch.setitem(sys.modules, "__main__", script := ModuleType("__main__"))
+        exec(textwrap.dedent(source), vars(script))
+        return script
+
+    named = release(BUFFER).Buffer.options(name="buffer", get_if_exists=True)
+    named.remote().add(run_script(ROLLOUT).Rollout(2))
+    run_script("class Rollout:\n    def start(self): ...")
+    assert named.remote().fresh(5) == ([2], 0)
 
 
 def test_the_values_of_a_map_are_upgraded(release: Release) -> None:

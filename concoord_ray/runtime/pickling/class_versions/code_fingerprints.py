@@ -35,6 +35,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     content_of,
     is_dispatcher,
     members_to_hash,
+    sent_functions,
     used_globals,
 )
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import has_schema
@@ -80,6 +81,12 @@ def received_fingerprints(code: Any, load_task: _TaskLoader | None = None) -> tu
 def exact_fingerprint(code: Any, load_task: _TaskLoader) -> bytes:
     """Return a fingerprint of an unpickled class that a docstring or another compiler changes if they change its id."""
     return _WrittenGraph(code, lambda part: instructions_in_hex(part) + read_bytecode(part), load_task).id_of(0)
+
+
+def fingerprint_of_functions(cls: type) -> bytes:
+    """Return a fingerprint of the functions that a class uses, without the values of their globals and defaults."""
+    texts = {(function.__name__, read_bytecode(function.__code__)) for function in sent_functions(cls)}
+    return hash_text(repr(sorted(texts)))
 
 
 def _fingerprints(code: Any, readers: Iterable[_Reader], load_task: _TaskLoader | None = None) -> tuple[bytes, ...]:
