@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, Overloaded
 from concoord_ray.executor.state_machine.state_machine import StateMachine
-from concoord_ray.objects import Condition, Counter, Lock
+from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.protocol.applied import SessionsOverQuota
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
@@ -26,6 +27,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.result_pieces import ReceivedPieces, add_piece, decode_piece, next_offset
+from concoord_ray.runtime.pickling.values.opaque_values import make_opaque
 from tests.executor.state_machine.log import SECOND_NS, Log, calling, creation, error, refused, result
 from tests.executor.state_machine.samples import Register
 from tests.support.tuning import TunedConfig
@@ -205,6 +207,52 @@ def test_calls_beyond_the_limit_are_refused_before_they_run_within_one_batch() -
     replies = log.decide(*calls, counted, other.entry(calling(register, "append", "executed")))
     assert [refused_or_not(reply) for reply in replies] == [None] * 2 + ["Overloaded"] * 4 + [None]
     assert result(other.read(register, "get")) == ["executed"]
+
+
+class Report:
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+    @functools.cached_property
+    def doubled(self) -> str:
+        return self.text * 2
+
+
+class Reporter:
+    def __init__(self) -> None:
+        self.last = Report("y" * 6_000)
+
+    def report(self) -> Report:
+        return self.last
+
+    def cached(self) -> Report:
+        report = Report("y" * 1_500)
+        assert report.doubled
+        return report
+
+    def itself(self) -> tuple[Reporter, str]:
+        return self, "y" * 1_500
+
+
+@pytest.mark.parametrize(("method", "n_executed"), [("report", 2), ("cached", 5), ("itself", 5)])
+def test_the_attributes_of_results_count_within_one_batch(method: str, n_executed: int) -> None:
+    """A cached property does not count, since a read may fill it on one replica. ``self`` is sent as a handle."""
+    log = log_with(max_unacknowledged_bytes=10_000)
+    client = log.open()
+    reporter = client.create(Reporter)
+    replies = log.decide(*(client.entry(calling(reporter, method)) for _ in range(5)))
+    assert [refused_or_not(reply) for reply in replies] == [None] * n_executed + ["Overloaded"] * (5 - n_executed)
+
+
+def test_opaque_values_count_within_one_batch() -> None:
+    log = log_with(max_unacknowledged_bytes=10_000)
+    client = log.open()
+    queue = client.create(Queue)
+    for _ in range(5):
+        client.call(queue, "put", make_opaque(Report("y" * 6_000)))
+    replies = log.decide(*(client.entry(calling(queue, "get")) for _ in range(5)))
+    assert [refused_or_not(reply) for reply in replies] == [None] * 2 + ["Overloaded"] * 3
+    assert result(client.read(queue, "qsize")) == 3
 
 
 def test_a_result_beyond_every_limit_is_kept_for_its_caller() -> None:

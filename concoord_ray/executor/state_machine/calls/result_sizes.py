@@ -13,6 +13,11 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Any
 
+from concoord_ray.runtime.class_members import cached_by_class
+from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
+from concoord_ray.runtime.pickling.digests.state_digests import describe_on_replica
+from concoord_ray.runtime.pickling.value_parts import consists_of_dict, is_attribute_dict
+from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue
 from concoord_ray.runtime.safe_repr import identity, type_name
 
 MIN_BYTES = 1 << 10
@@ -29,8 +34,13 @@ _TABLE_PACKAGES = ("pandas.", "polars.", "pyarrow.", "torch.")
 _TABLES = ("DataFrame", "Series", "Table", "RecordBatch", "Tensor")
 
 
-def estimate_bytes(value: Any, budget: int = _BUDGET, depth: int = _DEPTH) -> int:
-    """Return the approximate size of a result's bulk data. It is 0 for the instances of most classes."""
+def estimate_bytes(value: Any, sender: Any = None, budget: int = _BUDGET, depth: int = _DEPTH) -> int:
+    """Return the approximate size of a result's bulk data. ``sender`` is the replicated object, sent as a handle.
+
+    It is 0 for the instances of most libraries, and of classes that have slots or customize their pickles.
+    """
+    if value is sender:
+        return 0
     kind = type(value)
     if identity(kind) in _TEXTS:
         return _if_large(len(value))
@@ -38,7 +48,7 @@ def estimate_bytes(value: Any, budget: int = _BUDGET, depth: int = _DEPTH) -> in
         return _ITEM_BYTES * _if_large(len(value))
     if (items := _items_of(value)) is not None:
         sample = list(islice(items, math.isqrt(budget) + 1)) if depth else []
-        sampled_bytes = sum(estimate_bytes(item, budget // len(sample), depth - 1) for item in sample if budget)
+        sampled_bytes = sum(estimate_bytes(item, sender, budget // len(sample), depth - 1) for item in sample if budget)
         return _ITEM_BYTES * _if_large(len(items)) + sampled_bytes * len(items) // max(1, len(sample))
     name = type_name(kind)
     if name == "numpy.ndarray":
@@ -49,13 +59,32 @@ def estimate_bytes(value: Any, budget: int = _BUDGET, depth: int = _DEPTH) -> in
 
 
 def _items_of(value: Any) -> Collection[Any] | None:
-    """Return the items of a sequence or the values of a mapping, and None for any other value."""
+    """Return the items of a sequence, the values of a mapping, or what an instance holds. Otherwise return None."""
     kind = type(value)
     if identity(kind) in _SEQUENCES or kind is tuple:
         return value  # type: ignore[no-any-return]
     if identity(kind) in _MAPPINGS:
         return value.values()  # type: ignore[no-any-return]
-    return tuple(tuple.__iter__(value)) if issubclass(kind, tuple) else None
+    if issubclass(kind, tuple):
+        return tuple(tuple.__iter__(value))
+    if kind is OpaqueValue:  # Its bytes have come through the log, so they are the same on all replicas.
+        return value.data, *value.parts
+    caches = _caches_of(kind) if type(kind) is type else None  # A metaclass could run code for the lookup.
+    if caches is None or not is_attribute_dict(attributes := vars(value)):
+        return None
+    return [attributes[name] for name in sorted(attributes.keys() - caches)]
+
+
+@cached_by_class
+def _caches_of(kind: type) -> frozenset[str] | None:
+    """Return the attributes that a read may have set on one replica only. None if no attributes of the class count.
+
+    A library may have caches under any name, and a class that a method has created has a version only once restored.
+    """
+    version = received_version(kind) if consists_of_dict(kind) else None
+    if version is None or type(version.id) is not bytes:
+        return None
+    return describe_on_replica(kind, type_name(kind)).cached
 
 
 def _is_unshaped(table: Any) -> bool:
