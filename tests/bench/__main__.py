@@ -40,11 +40,11 @@ from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, 
 from tests.bench.object_calls import MEASURES, object_calls
 from tests.bench.optuna_studies import optuna_studies
 from tests.bench.others import Etcd, Redis, others
-from tests.bench.outgoing_calls import outgoing_calls
+from tests.bench.outgoing_calls import awaited_tasks, outgoing_calls
 from tests.bench.pollers import beside_pollers
 from tests.bench.refs import awaited_calls, first_calls, remote_calls
 from tests.bench.rest import at_rest
-from tests.bench.values import ordinary_values
+from tests.bench.values import library_results, ordinary_values
 from tests.deploy.hosts import run_isolated
 
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
@@ -376,6 +376,9 @@ def main() -> None:
     parser.add_argument("--map", action="store_true", help="only durable_map")
     parser.add_argument("--optuna", action="store_true", help="only a study through a proxy; needs optuna")
     parser.add_argument("--values", action="store_true", help="only calls with rows, dataclasses, models and arrays")
+    parser.add_argument("--results", action="store_true", help="only results with tables, datetimes and UUIDs")
+    parser.add_argument("--arguments", action="store_true", help="only calls with arrays of up to 10 MB")
+    parser.add_argument("--tasks", action="store_true", help="only a method that awaits Ray tasks")
     parser.add_argument("--inside", action="store_true", help="only awaits, clocks and sets in a method; bulk methods")
     parser.add_argument("--callers", action="store_true", help="only the calls of up to 16 processes")
     parser.add_argument("--keys", type=int, nargs="?", const=100_000, metavar="N", help="only a restart with N keys")
@@ -405,6 +408,9 @@ def main() -> None:
         "map": lambda: durable_maps("bench", rounds),
         "optuna": lambda: optuna_studies("bench", rounds),
         "values": lambda: ordinary_values("bench", rounds),
+        "results": lambda: library_results("bench", rounds),
+        "arguments": lambda: next_to_the_floor("bench", rounds),
+        "tasks": lambda: awaited_tasks("bench", rounds),
         "inside": lambda: inside_methods("bench", rounds),
         "callers": lambda: many_callers("bench", rounds),
         "objects": lambda: object_calls("bench", rounds, options.objects),
@@ -454,6 +460,8 @@ def main() -> None:
                 found += object_calls("bench", rounds)
             with _ensemble("bench"):  # Its own, since replicas that have imported NumPy seed it for every call.
                 found += inside_methods("bench", rounds)
+                found += library_results("bench", rounds)
+                found += awaited_tasks("bench", rounds)
             found += _starts(rounds)
     finally:
         ray.shutdown()

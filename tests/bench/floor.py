@@ -19,6 +19,7 @@ DIRECT_CALL_TARGET = 1 / 3
 _ACTOR = "async Ray actor"
 _CHAIN = "empty chain"
 _OURS = "direct call"
+_10_MB_TARGETS = {_ACTOR: 8.0, _CHAIN: 2.0}
 
 
 class Sink:
@@ -71,6 +72,6 @@ def next_to_the_floor(ensemble: str, rounds: int) -> list[Row]:
         return [
             *_compare(without_argument, "no argument", {_ACTOR: DIRECT_CALL_TARGET}, rounds=rounds, calls=200),
             *_compare(with_array(100_000), "array of 100 kB", {_ACTOR: 1.0}, rounds=rounds, calls=100),
-            *_compare(with_array(1_000_000), "array of 1 MB", {_ACTOR: 1.5}, rounds=rounds, calls=50),
-            *_compare(with_array(10_000_000), "array of 10 MB", {_CHAIN: 2.0}, rounds=rounds, calls=5),
+            *_compare(with_array(1_000_000), "array of 1 MB", {_ACTOR: 1.2}, rounds=rounds, calls=50),
+            *_compare(with_array(10_000_000), "array of 10 MB", _10_MB_TARGETS, rounds=rounds, calls=5),
         ]

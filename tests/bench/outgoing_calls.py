@@ -39,6 +39,27 @@ class Coordinator:
         self._refs = refs
 
 
+@ray.remote
+def _empty_task() -> None:
+    pass
+
+
+class Submitter:
+    """Awaits Ray tasks."""
+
+    def __init__(self, task: Any) -> None:
+        self._task = task
+
+    async def in_a_row(self, count: int) -> None:
+        """Await tasks one after the other."""
+        for _ in range(count):
+            await self._task.remote()
+
+    async def at_once(self, count: int) -> None:
+        """Await tasks that are all under way together."""
+        await asyncio.gather(*[self._task.remote() for _ in range(count)])
+
+
 def _run(method: Any, count: int) -> None:
     ray.get(method.remote(count))
 
@@ -67,3 +88,17 @@ def outgoing_calls(ensemble: str, rounds: int, *, is_durable: bool) -> list[Row]
     calls = {f"{who} stores a ref of 10 MB": partial(_store, it, bytes(10**7)) for who, it in both.items()}
     theirs, ours = calls
     return found + rows(latencies(calls, rounds=rounds, calls_per_round=10, warm_up=10), theirs, {ours: 2.0})
+
+
+def awaited_tasks(ensemble: str, rounds: int) -> list[Row]:
+    """Measure a method that awaits empty Ray tasks."""
+    remote: Any = ray.remote(num_cpus=0)
+    actor = remote(type("Actor", (Submitter,), {})).remote(_empty_task)
+    replicated: Any = concoord.replicated(type("Replicated", (Submitter,), {}))
+    both = {"an async actor": actor, "a method": replicated.options(ensemble=ensemble).remote(_empty_task)}
+    found = []
+    for method, text, count in (("in_a_row", "awaits 20 tasks in a row", 20), ("at_once", "gathers 200 tasks", 200)):
+        calls = {f"{who} {text}": partial(_run, getattr(it, method), count) for who, it in both.items()}
+        theirs, ours = calls
+        found += rows(latencies(calls, rounds=rounds, calls_per_round=3, warm_up=3), theirs, {ours: 1.5})
+    return found

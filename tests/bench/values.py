@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import datetime as dt
+import uuid
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pydantic
 import ray
 
@@ -32,6 +35,14 @@ class OrderModel(pydantic.BaseModel):
     name: str
     score: float
     tags: list[str]
+
+
+class Event(pydantic.BaseModel):
+    """A model whose fields have their own ways to be pickled."""
+
+    id: uuid.UUID
+    at: dt.datetime
+    name: str
 
 
 class PlainOrder:
@@ -89,6 +100,24 @@ def ordinary_values(ensemble: str, rounds: int) -> list[Row]:
         ("returns an array of 100 kB", 1.2, "give", random(100_000 // 8)),
         ("takes an array of 100 kB", 1.2, "take", random(100_000 // 8)),
     ]
+    return [*_compare_all(cases, ensemble, rounds), _in_a_task(ensemble, rounds)]
+
+
+def library_results(ensemble: str, rounds: int) -> list[Row]:
+    """Measure results that consist of libraries' objects."""
+    times = [dt.datetime(2030, 1, 1, tzinfo=dt.timezone.utc) + dt.timedelta(seconds=n) for n in range(5000)]
+    table = pd.DataFrame({"id": range(10), "name": list("abcdefghij"), "score": np.arange(10) / 7})
+    events = [Event(id=uuid.uuid4(), at=at, name=str(at)) for at in times[:1000]]
+    cases = [
+        ("returns a DataFrame of 10 rows", 1.5, "give", table),
+        ("returns 5,000 datetimes", 1.5, "give", [at.replace(tzinfo=None) for at in times]),
+        ("returns 1,000 models with UUIDs", 1.5, "give", events),
+    ]
+    return _compare_all(cases, ensemble, rounds)
+
+
+def _compare_all(cases: list[tuple[str, float, str, Any]], ensemble: str, rounds: int) -> list[Row]:
+    """Measure each (name, target, method of ``Shelf``, value)."""
     actor_class: Any = ray.remote(num_cpus=0)(AsyncShelf)
     actor = actor_class.remote(None)
     shelves = concoord.replicated(Shelf).options(ensemble=ensemble)
@@ -99,11 +128,14 @@ def ordinary_values(ensemble: str, rounds: int) -> list[Row]:
         ray.get(actor.store.remote(stored))
         shelf = shelves.remote(stored)
         found.append(_compare(name, target, getattr(shelf, method), getattr(actor, method), args, rounds=rounds))
-    return [*found, _in_a_task(shelves.remote(None), actor, rounds)]
+    return found
 
 
-def _in_a_task(shelf: Any, actor: Any, rounds: int) -> Row:
+def _in_a_task(ensemble: str, rounds: int) -> Row:
     """Measure a class of the driver's script, which a task cannot look up in any module."""
+    actor_class: Any = ray.remote(num_cpus=0)(AsyncShelf)
+    actor = actor_class.remote(None)
+    shelf = concoord.replicated(Shelf).options(ensemble=ensemble).remote(None)
     point: Any = dataclass(type("Point", (), {"__module__": "__main__", "__annotations__": {"x": int, "y": int}}))
 
     @ray.remote
