@@ -24,8 +24,8 @@ import hashlib
 import io
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
-from itertools import chain, islice
-from operator import length_hint
+from itertools import chain, compress, islice
+from operator import length_hint, methodcaller
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -106,8 +106,8 @@ def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
         by_method = _reduce_without_empty_dict if issubclass(cls, _WITH_LAZY_DICT) else _reduce_by_method
         reduce = registered.get(identity(cls), by_method)  # By identity, so that no metaclass's ``__hash__`` runs.
     base = _pickling_base(cls)  # The nearest base that is a container or has a ``__reduce__``.
-    members = chain.from_iterable(vars(ancestor).items() for ancestor in cls.__mro__[:-1])  # The last is ``object``.
-    cached = {attribute for attribute, member in members if issubclass(type(member), functools.cached_property)}
+    # A reader ignores attributes, so the hundreds of members of an array's or a table's class need no search.
+    cached = set() if read else members_of_type(cls, lambda kind: issubclass(kind, functools.cached_property))
     return TypeInfo(
         token=TOKEN_MARK + encode_plain(name),
         pickled_by=type_name(base),
@@ -118,6 +118,14 @@ def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
         read=read,
         cached=frozenset({*cached, "_attrs_cached_hash"}),  # Not hashed: a read may fill these on a single replica.
     )
+
+
+def members_of_type(cls: type, is_wanted: Callable[[type], object]) -> set[str]:
+    """Return the names of the members of a class and its bases whose type ``is_wanted``. Each type is tested once."""
+    namespaces = list(map(vars, cls.__mro__[:-1]))  # The last is ``object``.
+    kinds = [kind for namespace in namespaces for kind in map(type, namespace.values())]
+    wanted = {key for key, kind in dict(zip(map(identity, kinds), kinds, strict=True)).items() if is_wanted(kind)}
+    return set(compress(chain(*namespaces), map(wanted.__contains__, map(identity, kinds)))) if wanted else set()
 
 
 def consists_of_dict(cls: type) -> bool:
@@ -141,8 +149,7 @@ def _reduce_to_nothing(_: Any) -> str:
     return ""
 
 
-def _reduce_by_method(value: Any) -> Any:
-    return value.__reduce_ex__(4)
+_reduce_by_method: Callable[[Any], Any] = methodcaller("__reduce_ex__", 4)
 
 
 def _reduce_without_empty_dict(value: Any) -> Any:
@@ -209,8 +216,17 @@ def parts_of(value: Any, info: TypeInfo, select: SelectAttributes = without_cach
         return info.read(value)
     if info.container is not None:  # The hasher reads the items. The setting is ``maxlen`` or ``default_factory``.
         return [_container_setting(value), *_attribute_parts(value, info, _container_state(value), select)]
+    return parts_of_reduction(value, info, info.reduce(value), select)  # This raises if pickle would.
 
-    reduced = info.reduce(value)  # This raises if pickle would.
+
+def is_read_by_reduction(value: Any, info: TypeInfo) -> bool:
+    """Return whether ``parts_of`` uses ``parts_of_reduction`` for all instances of this value's class."""
+    may_have_name = type(value).__name__ in random_generators.TYPE_NAMES or name_parts(value) is not None
+    return info.read is None and info.container is None and not may_have_name
+
+
+def parts_of_reduction(value: Any, info: TypeInfo, reduced: Any, select: SelectAttributes) -> list[Any]:
+    """Return the parts of an object, given the result of its ``__reduce__``."""
     if isinstance(reduced, str):  # The name of a global.
         return [getattr(value, "__module__", None), reduced]
     arguments, state, list_items, dict_items = split_reduction(reduced)

@@ -33,6 +33,7 @@ from concoord_ray.protocol.checksums import crc32
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import pickles_as_model
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import Items, counts_as
+from concoord_ray.runtime.pickling.digests.bulk_parts import columns_of_parts, reduce_each
 from concoord_ray.runtime.pickling.digests.state_digests import describe_on_replica, encode_plain_tree
 from concoord_ray.runtime.pickling.value_parts import (
     SHORT_ROW,
@@ -42,6 +43,7 @@ from concoord_ray.runtime.pickling.value_parts import (
     TypeInfos,
     checksum_of,
     parts_of,
+    parts_of_reduction,
     without_caches,
 )
 from concoord_ray.runtime.safe_repr import identity
@@ -102,6 +104,9 @@ class ResultHasher:
         self._hashes: dict[tuple[int, int], tuple[Any, bytes]] = {}
         #: (object, its parts) by identity. The object is held for the same reason.
         self._parts: dict[int, tuple[Any, list[Any]]] = {}
+        #: The identities of those objects, and of the objects in ``_read_in_bulk``, whose parts are not memoized.
+        self._read: set[int] = set()
+        self._read_in_bulk: list[Sequence[Any]] = []
         self._texts = LongTexts(checksum_of)  # Memoizes the hashes of long strings.
         self._work = 0
 
@@ -260,18 +265,45 @@ class ResultHasher:
         return split
 
     def _split_objects(self, column: Sequence[Any], capacity: int) -> _Split | None:
-        """Split a sample of objects that customize their pickling, such as dates. Python code runs for each object."""
-        if not self._replicated_identities.isdisjoint(map(identity, column)):
+        """Split a sample of objects that customize their pickling, such as dates."""
+        identities = set(map(identity, column))
+        if not self._replicated_identities.isdisjoint(identities):
             return None
-        return _split_tuples(list(map(self._parts_of, self._sample(column))), capacity)
+        sample = self._sample(column)
+        if len(identities) == 1:  # As the time zone of many times, or their class.
+            parts = self._parts_of(sample[0])
+            if _fits_by_position(len(parts), len(sample), capacity):
+                return _Split(len(sample), [[part] * len(sample) for part in parts])
+        elif len(identities) == len(column) and identities.isdisjoint(self._read):
+            info = self._types.of(type(sample[0]))
+            if reductions := reduce_each(sample, info):
+                self._work += _WORK_PER_CALL * len(sample)
+                self._read.update(identities if len(sample) == len(column) else map(identity, sample))
+                self._read_in_bulk.append(sample)
+                return self._split_reductions(sample, info, reductions, capacity)
+        return _split_tuples(list(map(self._parts_of, sample)), capacity)
+
+    def _split_reductions(
+        self, objects: Sequence[Any], info: TypeInfo, reductions: list[Any], capacity: int
+    ) -> _Split | None:
+        """Split objects as ``_split_tuples`` would split their parts."""
+        select = self._select_attributes
+        columns = call_or_empty(columns_of_parts, objects[0], info, reductions, select)
+        if columns and _fits_by_position(len(columns), len(objects), capacity):
+            return _Split(len(objects), columns)
+        pairs = zip(objects, reductions, strict=True)
+        rows = [call_or_empty(parts_of_reduction, value, info, reduced, select) for value, reduced in pairs]
+        return _split_tuples(rows, capacity)
 
     # Decomposing one object.
 
     def _parts_of(self, value: Any) -> list[Any]:
-        """Return the parts of an object. They are read once, since its ``__getstate__`` may take long."""
+        """Return the parts of an object. They are memoized, since its ``__getstate__`` may take long."""
         key = identity(value)
         if key not in self._parts:
-            self._work += _WORK_PER_CALL
+            if key not in self._read:
+                self._read.add(key)
+                self._work += _WORK_PER_CALL
             self._parts[key] = (
                 value,
                 call_or_empty(parts_of, value, self._types.of(type(value)), self._select_attributes),
@@ -321,10 +353,14 @@ def _split_lists(rows: Sequence[Any], capacity: int) -> _Split | None:
 def _split_tuples(rows: Sequence[Any], capacity: int) -> _Split | None:
     """Return a column for each position if the rows are short and equally long, and else one with all their items."""
     width = len(rows[0])
-    if width > SHORT_ROW or width * len(rows) > capacity or set(map(len, rows)) != {width}:
+    if not _fits_by_position(width, len(rows), capacity) or set(map(len, rows)) != {width}:
         return _split_lists(rows, capacity)
     items = _joined(rows)
     return _Split(len(rows), [items[position::width] for position in range(width)])
+
+
+def _fits_by_position(width: int, n_rows: int, capacity: int) -> bool:
+    return width <= SHORT_ROW and width * n_rows <= capacity
 
 
 def _split_sets(rows: Sequence[Any], capacity: int) -> _Split | None:

@@ -24,7 +24,6 @@ import zlib
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
-from types import FunctionType, GetSetDescriptorType, MethodDescriptorType
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -51,6 +50,7 @@ from concoord_ray.runtime.pickling.value_parts import (
     checksum_of,
     describe_type,
     is_attribute_dict,
+    members_of_type,
     parts_of,
     without_caches,
 )
@@ -82,8 +82,6 @@ _WORK_PER_NODE = 20
 _MAX_ROUNDS = 8
 #: Matches the names of libraries' custom cached-property decorators, such as PyTorch's ``lazy_property``.
 _LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
-#: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
-_USUAL_MEMBERS = PLAIN.union(map(identity, (FunctionType, MethodDescriptorType, GetSetDescriptorType, dict, tuple)))
 
 #: The flag of a class that was created at run time (``Py_TPFLAGS_HEAPTYPE``). Other classes never change or go away.
 _HEAP_TYPE = 1 << 9
@@ -105,12 +103,7 @@ def describe_on_replica(cls: type, name: str) -> TypeInfo:
 def _describe_uncached(cls: type, name: str) -> TypeInfo:
     name = name.replace("LongLongDType", "Int64DType")  # Restoring a snapshot turns the first dtype into the second.
     info = describe_type(cls, name, reader_of(cls, REPLICA_READERS))
-    lazy_names = {
-        attribute
-        for base in cls.__mro__[:-1]
-        for attribute, member in vars(base).items()
-        if identity(type(member)) not in _USUAL_MEMBERS and _LAZY_PROPERTY.search(type_name(type(member)))
-    }
+    lazy_names = set() if info.read else members_of_type(cls, lambda kind: _LAZY_PROPERTY.search(type_name(kind)))
     return info._replace(cached=info.cached | lazy_names) if lazy_names else info
 
 

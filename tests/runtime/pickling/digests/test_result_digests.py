@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 import pickle
 import sys
+import uuid
 from collections import OrderedDict, deque
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime, timedelta, timezone
+from decimal import Decimal
 from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -170,6 +172,8 @@ ROWS: dict[str, Any] = {
     "model": lambda n: OrderModel(item=[n]),
     "extra field": lambda n: OrderModel.model_validate({"more": n}),
     "plain class": lambda n: Model(n=n, tags=["a"]),
+    "time": lambda n: datetime(2030, 1, 1, tzinfo=timezone.utc) + timedelta(seconds=n),
+    "decimal": Decimal,
 }
 
 
@@ -196,6 +200,43 @@ def test_no_python_code_runs_for_each_row_of_a_table(kind: str) -> None:
     rows = list(map(ROWS[kind], range(5000)))
     assert count_calls(hashed, rows) < 1000
     assert count_calls(hashed, {"by number": dict(enumerate(rows))}) < 1000
+
+
+class Reduced:
+    def __init__(self, reduced: Any) -> None:
+        self.reduced = reduced
+
+    def __reduce__(self) -> Any:
+        if isinstance(self.reduced, Exception):
+            raise self.reduced
+        return self.reduced
+
+
+STATES: list[Any] = [None, 1, [1], (1, 2), {}, {"a": 1}, {"a": 2**70}, {"b": 1}, {"a": 1, "b": 2}, {"b": 3, "a": 4}]
+STATES += [{1: 1}, {"__dict__": 1}, {"__dict__": {"a": 1}}, (None, {"a": 1}), ({"a": 1}, {"b": 1}), (1, {"a": 1})]
+REDUCTIONS: list[Any] = [(int, (), state) for state in STATES]
+REDUCTIONS += ["a name", ValueError(), StopIteration(), (int, (1,)), (int, (2,)), (str, (1,)), (int, (1, 2)), (int,)]
+REDUCTIONS += [
+    (int, tuple(range(70))),
+    (int, (), None, None, None),
+    (int, (), None, [1]),
+    (int, (), None, None, [(1, 2)]),
+]
+
+
+def test_reading_objects_in_bulk_changes_no_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Logs have the digests of objects that were read one by one."""
+    tables: list[Any] = [[*map(Reduced, [one] * 4), Reduced(other)] for one in REDUCTIONS for other in REDUCTIONS]
+    tables += [[uuid.UUID(int=n << 100) for n in range(5)], [ForgetfulModel(item=n) for n in range(5)]]
+    tables.append([(row, row) for row in map(Forgetful, range(5))])
+
+    def digests_and_work() -> list[tuple[bytes, int]]:
+        hashers = [result_digests.ResultHasher(0, ()) for _ in tables]
+        return [(hasher.hashed(table), hasher._work) for hasher, table in zip(hashers, tables, strict=True)]
+
+    in_bulk = digests_and_work()
+    monkeypatch.setattr(result_digests, "reduce_each", lambda *_: [])
+    assert digests_and_work() == in_bulk
 
 
 def test_pickling_a_table_runs_python_code_for_no_field() -> None:
