@@ -27,6 +27,8 @@ class CodePart(msgspec.Struct, frozen=True, array_like=True):
     cls: bytes = b""
     #: Whether this is a variable.
     is_variable: bool = False
+    #: Fingerprints that are equal for the same source, whatever values each process has computed from it.
+    source: Fingerprints = ()
 
 
 class Deployment(msgspec.Struct, frozen=True, array_like=True):

@@ -20,12 +20,7 @@ import msgspec
 from concoord_ray.api.ensembles.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.objects import import_time_handles
-from concoord_ray.api.objects.class_encoding import (
-    encode_for_ensemble,
-    fingerprints_for,
-    is_lenient,
-    may_call_ray,
-)
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble, is_lenient, may_call_ray
 from concoord_ray.api.objects.class_warnings import (
     has_compared_libraries,
     warn_caller,
@@ -35,6 +30,7 @@ from concoord_ray.api.objects.class_warnings import (
 from concoord_ray.api.objects.edited_classes import expecting_class, may_be_edited
 from concoord_ray.api.objects.requested_settings import explicit_ray_namespace, settings_in
 from concoord_ray.api.objects.spread_families import check_ensemble_list, create_spread_family
+from concoord_ray.api.objects.versions import creation_fingerprints
 from concoord_ray.api.outgoing_calls import local_environment, register_for_dispatch
 from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.caller_names import current_owner
@@ -365,7 +361,7 @@ class ReplicatedClass(Generic[P, H_co]):
             given={} if self._name is None else with_default_texts(self._cls, texts or {}),
             about=described.about,
             # They take milliseconds, and an unnamed object is rarely upgraded.
-            fingerprints=fingerprints_for(self._cls) if self._name and not is_builtin(self._cls) else {},
+            fingerprints=creation_fingerprints(self._cls) if self._name and not is_builtin(self._cls) else {},
             is_family=is_family,
             uses_asyncio=described.uses_asyncio,
             family_keys=family_keys(used, described.methods),  # Locks from a family, as for a ``Condition``.

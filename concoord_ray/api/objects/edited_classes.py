@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 from concoord_ray.api.class_checks.library_classes import class_to_send
 from concoord_ray.api.names import or_default
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for
-from concoord_ray.api.objects.versions import edited_stored_classes, has_had_class
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.versions import edited_stored_classes, has_had_class, lookup_fingerprints
 from concoord_ray.on_ray.caller.expected_class import EXPECTED_CLASS, Expectation
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import OTHER_LIMIT, Create, MethodFlag, ObjectInfo, any_has, with_queueing
-from concoord_ray.protocol.deployments import HAS_STORED_CLASSES, OWN_CLASS
+from concoord_ray.protocol.deployments import HAS_STORED_CLASSES
 from concoord_ray.runtime.class_members import is_builtin
 
 _ORDER = int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER)
@@ -64,7 +64,7 @@ def expecting_class(handle: Handle[Any], cls: type, creation: Create) -> Handle[
         f"program's class and keep the state, call concoord.upgrade({info.name!r}, {cls.__name__}{keyword}). To use "
         f"the object as it is, write concoord.get({info.name!r}{keyword})."
     )
-    expected = Expectation(refusal, (about.class_id, *fingerprints_for(sent)[OWN_CLASS]), limit, has_class, stored)
+    expected = Expectation(refusal, lookup_fingerprints(sent), limit, has_class, stored)
     # The handle makes calls only after the upgrade, so it has the methods that the object will have then.
     methods = with_queueing(creation.methods, creation.max_concurrency)
     if not creation.max_concurrency and any_has(info.methods, MethodFlag.LIMITED):  # The object keeps its limit.

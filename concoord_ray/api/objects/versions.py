@@ -20,6 +20,7 @@ import msgspec
 from concoord_ray.api.class_checks.library_classes import LIBRARY, class_to_send
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for, imports_unchanged
 from concoord_ray.api.objects.stored_classes import find_class, hinted_classes, imported_class, is_complete
+from concoord_ray.api.objects.unchanged_source import source_of_own, source_of_stored
 from concoord_ray.errors import NoSuchObject, OtherVersion, UpgradeRefused
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
 from concoord_ray.on_ray.ray_private.remote_functions import pickle_of_parts
@@ -67,7 +68,7 @@ def has_had_class(handle: Handle[Any], cls: type) -> bool:
             report = decode_upgrade_report(answer[2])
             return report.new_version == report.old_version or imports_unchanged(info.about, cls)
         return False
-    if not set(versions.past).isdisjoint(_fingerprints_with_id(cls)):
+    if versions.has_had(OWN_CLASS, lookup_fingerprints(cls)):
         return True
     return not set(versions.current[OWN_CLASS]).isdisjoint(_own_class(handle, versions, cls).fingerprints)
 
@@ -86,7 +87,7 @@ def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerpri
     # A release may have brought the object's first version of a class, and then an old worker's would look edited.
     if versions is None or versions.release:
         return {}
-    own = _fingerprints_with_id(class_to_send(cls, handle.concoord_info().about.module))
+    own = lookup_fingerprints(class_to_send(cls, handle.concoord_info().about.module))
     if set(own).isdisjoint(versions.current[OWN_CLASS]) and versions.has_had(OWN_CLASS, own):
         return {}  # An old worker, whose stored classes the object need not have seen.
     names = versions.classes.keys() - {OWN_CLASS}
@@ -106,6 +107,17 @@ def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerpri
         if len(_other_versions(handle, name, local, held, is_lookup=True)) == len(held):
             edited[name] = fingerprints
     return edited
+
+
+def lookup_fingerprints(cls: type) -> Fingerprints:
+    """Return the fingerprints of which an object must have had one, to be what ``get_if_exists`` has asked for."""
+    return *_fingerprints_with_id(cls), *source_of_own(cls)
+
+
+def creation_fingerprints(cls: type) -> dict[str, Fingerprints]:
+    """Return what a new object records of a class that was just encoded, by the names of the parts."""
+    fingerprints = fingerprints_for(cls)
+    return fingerprints | {OWN_CLASS: fingerprints[OWN_CLASS] + source_of_own(cls)}
 
 
 def _fingerprints_with_id(cls: type) -> Fingerprints:
@@ -177,7 +189,7 @@ def _own_class(handle: Handle[Any], versions: ObjectVersions, cls: type) -> Code
         is_unrecorded = len(recorded) == 1 and info.about.python == PYTHON[1]
         if is_imported or (is_unrecorded and not _other_versions(handle, OWN_CLASS, cls, [held])):
             fingerprints += (held.id,)
-    return CodePart(OWN_CLASS, fingerprints)
+    return CodePart(OWN_CLASS, fingerprints, source=source_of_own(cls))
 
 
 def _stored_class(handle: Handle[Any], versions: ObjectVersions, name: str, cls: type) -> CodePart:
@@ -187,7 +199,7 @@ def _stored_class(handle: Handle[Any], versions: ObjectVersions, name: str, cls:
     others = _other_versions(handle, name, cls, held)
     same = (each.id for each in held if each.id not in others)
     fingerprints = tuple(dict.fromkeys((*_fingerprints_with_id(cls), *same)))
-    return CodePart(name, fingerprints, others, local.encoded)
+    return CodePart(name, fingerprints, others, local.encoded, source=source_of_stored(cls))
 
 
 def _other_versions(

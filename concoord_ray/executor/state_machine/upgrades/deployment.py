@@ -4,6 +4,9 @@ Each **part** of the code (``protocol.deployments``) is *current*, *earlier* (an
 code is applied. Earlier code may come from a revert or from a restarted old worker, which only a **release** tells
 apart. ``migrate`` never runs for unchanged code, and is never skipped silently unless the object does not need it.
 
+A *variant* has the current source, but values that another process has computed, such as its host name. It is never
+refused and never migrated. Any upgrade deploys it, except one that repeats the object's release.
+
 A family's own record decides for all its keys. Nothing here changes any state.
 """
 
@@ -27,6 +30,7 @@ from concoord_ray.runtime.pickling.state.state import named
 
 class _Age(enum.Enum):
     CURRENT = enum.auto()
+    VARIANT = enum.auto()
     EARLIER = enum.auto()
     NEW = enum.auto()
 
@@ -47,10 +51,14 @@ class _UpgradeDecision:
         self._current = record.current_fingerprints()
         self._past = set(record.past_fingerprints())
         self._ages = {part.name: self._age_of(part) for part in deployment.parts}
-        self._changed = [part for part in deployment.parts if self._ages[part.name] is not _Age.CURRENT]
         release, latest = command.release, self._history.release
         self._is_lower = bool(release and latest) and is_lower_release(release, latest)
         self._is_higher = bool(release) and (not latest or is_lower_release(latest, release))
+        self._edited = [part for part in deployment.parts if self._ages[part.name] in (_Age.EARLIER, _Age.NEW)]
+        #: The parts that the upgrade replaces.
+        self._changed = self._edited
+        if self._edited or self._is_higher or not release or command.force:
+            self._changed = [part for part in deployment.parts if self._ages[part.name] is not _Age.CURRENT]
 
     def make(self) -> DecidedUpgrade:
         """Return the decided command, or raise UpgradeRefused."""
@@ -73,13 +81,15 @@ class _UpgradeDecision:
             is_current = not part.replaces and (was_sent or part.name not in self._command.class_names)
         if is_current:
             return _Age.CURRENT
-        return _Age.EARLIER if was_sent else _Age.NEW
+        if _match(self._current.get(part.name, ()), part.source):
+            return _Age.VARIANT
+        return _Age.EARLIER if was_sent or _match(self._past, part.source) else _Age.NEW
 
     def _is_from_old_worker(self) -> bool:
         """Return whether the command must do nothing. Raise UpgradeRefused if its code and release are ambiguous."""
         if self._is_lower or self._is_higher:
             return self._is_lower
-        earlier = [part for part in self._changed if self._ages[part.name] is _Age.EARLIER]
+        earlier = [part for part in self._edited if self._ages[part.name] is _Age.EARLIER]
         is_return = bool(earlier) and self._ages[OWN_CLASS] is not _Age.NEW
         if not self._command.release:
             if is_return:
@@ -95,7 +105,7 @@ class _UpgradeDecision:
         if not all(code.is_runnable for code in self._record.group.codes):
             return False  # Under another version of Python, the same source may have other fingerprints.
         # A stored class that has arrived since the release was deployed may still have to be replaced.
-        if conflicting := [part for part in self._changed if part.name in self._current]:
+        if conflicting := [part for part in self._edited if part.name in self._current]:
             raise UpgradeRefused(
                 f"{named(self._record.info)} has release {self._history.release} already, with another version of "
                 f"{self._names(conflicting)}. Nothing has changed. Give edited code a higher release= (--release). If "
@@ -120,7 +130,7 @@ class _UpgradeDecision:
             return not _match(self._history.last_migrate or ran[-1:], migrate)
         if _match(ran, migrate):
             return False
-        if self._changed or self._has_other_package():
+        if self._edited or self._has_other_package():
             return True
         if is_recompiled(record, command):
             raise UpgradeRefused(
@@ -178,9 +188,15 @@ class _UpgradeDecision:
         current = {} if is_new_version or self._is_higher else dict(history.current)
         for part in self._deployment.parts:
             recorded = self._current.get(part.name, ())
-            current[part.name] = _union(recorded if _match(recorded, part.fingerprints) else (), part.fingerprints)
+            if self._ages[part.name] is _Age.VARIANT and part not in self._changed:
+                current[part.name] = recorded
+            else:
+                kept = recorded if _match(recorded, part.fingerprints) else ()
+                current[part.name] = _union(kept, part.fingerprints, part.source)
         replaced = [_union(self._current.get(part.name, ()), part.replaces) for part in self._changed]
-        history = replace(history, current=current, past=_union(history.past, *replaced))
+        sources = {each for part in self._changed for each in part.source}  # That of a variant stays current.
+        past = _union(history.past, (each for each in _union(*replaced) if each not in sources))
+        history = replace(history, current=current, past=past)
         if self._command.release:
             history = replace(history, release=self._command.release, release_version=version)
         if self._command.migrate and (runs_migrate or not history.last_migrate):
@@ -190,7 +206,7 @@ class _UpgradeDecision:
     def _migrations_after(self) -> tuple[bytes, ...] | None:
         """Return ``Record.migrations``. A function that the object does not need counts as having run."""
         record, command = self._record, self._command
-        if record.migrations is None and command.force and not self._changed:
+        if record.migrations is None and command.force and not self._edited:
             return None  # A forced repeat reveals nothing about the function that its workers pass.
         ran = [item[ID_BYTES:] for item in record.migrations or ()]
         if is_recompiled(record, command) and not _match(ran, self._deployment.migrate):

@@ -14,7 +14,7 @@ import hashlib
 import inspect
 import linecache
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
 from typing import Any
@@ -70,6 +70,11 @@ def fingerprints_of(code: Any) -> tuple[bytes, ...]:
     return _fingerprints(code, (read_bytecode, _read_source))
 
 
+def fingerprints_without(cls: type, omitted: Sequence[type]) -> tuple[bytes, ...]:
+    """Return fingerprints of a class that cover only the names of the ``omitted`` classes."""
+    return tuple(_WrittenGraph(cls, read, None, omitted=omitted).id_of(0) for read in (read_bytecode, _read_source))
+
+
 def received_fingerprints(code: Any, load_task: _TaskLoader | None = None) -> tuple[bytes, ...]:
     """Return the fingerprints of an unpickled class or function, whose files may have been edited since it was sent.
 
@@ -107,17 +112,28 @@ def _package_of(function: FunctionType) -> str:
 class _WrittenGraph(CodeGraph):
     """The graph of a version, in which each vertex is hashed as its author wrote it."""
 
-    def __init__(self, root: Any, read: _Reader, load_task: _TaskLoader | None, *, is_task: bool = False) -> None:
+    def __init__(
+        self,
+        root: Any,
+        read: _Reader,
+        load_task: _TaskLoader | None,
+        *,
+        is_task: bool = False,
+        omitted: Sequence[type] = (),
+    ) -> None:
         self._read = read
+        self._omitted = omitted
         self._load_task = load_task
         super().__init__(root, is_task=is_task, follows_annotations=not is_task)
 
     @override
     def _graph_of_task(self, function: Any) -> CodeGraph:
-        return _WrittenGraph(function, self._read, self._load_task, is_task=True)
+        return _WrittenGraph(function, self._read, self._load_task, is_task=True, omitted=self._omitted)
 
     @override
     def _substitute(self, seen: dict[int, Any], value: Any) -> list[Any] | None:
+        if any(value is cls for cls in self._omitted):
+            return [name_of(value)]
         # These wrappers copy their function's docstring.
         if issubclass(type(value), cached_property):
             return [value.func]
