@@ -623,8 +623,9 @@ class Lock(BuiltinPrimitive, Enterable[int]):
     def _refuse_if_late(self, token: int | None = None, name: str | None = None) -> None:
         """Raise GrantLost if a release is for a grant that has ended, since it would free another holder's lock."""
         if self._expiries is None and name is None:  # The usual releases need no search.
-            is_current = self._holder is not None and token == self._token
-            if is_current or (token is None and not block_of(current().owner).is_exact):
+            if token is None and not block_of(current().owner).is_exact:
+                return
+            if self._holder is not None and token == self._token:
                 return
         grants = self._select_grants(token, name, is_release=True)
         if self._expiries is not None and self._expiries.consume_expired(grants[:1], 1):

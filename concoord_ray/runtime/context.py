@@ -57,7 +57,11 @@ class CallContext:
         self.session = session
         self.seq = seq
         self._caller = caller
-        self._site, self._block = (None, None) if origin is None else (origin.site, origin.block)
+        if origin is None:
+            self._site = self._block = None
+        else:
+            self._site = origin.site
+            self._block = origin.block
         self._owner: Owner | None = None  # The caller's identity as a holder of grants, built on first use.
         self.object_id = object_id
         self.method = ""  # The method's name, which the state machine sets later.

@@ -87,6 +87,8 @@ class Program(NamedTuple):
     sites: dict[int, AwaitSite]
     #: The variables over which a loop with an await may iterate.
     looped: frozenset[str]
+    #: The function's own variables, as opposed to those of its closure.
+    own: tuple[str, ...] = ()
     #: The variables that no other function shares.
     unshared: tuple[str, ...] = ()
     #: Selects the closure of ``step`` from a frame's cells.
@@ -98,7 +100,9 @@ def program_for(source: AsyncSource, original: CodeType) -> Program:
     step, sites, looped, *_ = compile_program(source)
     shared = original.co_cellvars + original.co_freevars
     unshared = tuple(name for name in original.co_varnames if name in step.co_freevars and name not in shared)
-    return Program(_with_constants_of(original, step, source), sites, looped, unshared, _selector(step.co_freevars))
+    own = tuple(name for name in step.co_freevars if name not in original.co_freevars)
+    step = _with_constants_of(original, step, source)
+    return Program(step, sites, looped, own, unshared, _selector(step.co_freevars))
 
 
 def _selector(names: tuple[str, ...]) -> Callable[[dict[str, CellType]], tuple[CellType, ...]]:

@@ -394,9 +394,8 @@ def _copy_of(native: Any, code: CodeType) -> Frame | None:
     if code.co_freevars:
         cells = dict(zip(code.co_freevars, asyncio_private.closure_of(native), strict=True))
     arguments = native_frame.f_locals.copy()  # From Python 3.13 on, each lookup in the original is a search.
-    for name in definition.program.step.co_freevars:
-        if name not in cells:
-            cells[name] = CellType(arguments[name]) if name in arguments else CellType()
+    for name in definition.program.own:
+        cells[name] = CellType(arguments[name]) if name in arguments else CellType()
     frame = Frame(definition, cells)
     if position:
         frame.position = position
