@@ -44,9 +44,21 @@ def prepare_for(handle: Handle[Any], command: Upgrade, *, cls: type, classes: Se
         _refuse_if_unsure(handle, command, cls)
         return command
     is_old_worker = command.release and versions.release and is_lower_release(command.release, versions.release)
+    deployment, unclear = describe_deployment(handle, versions, cls, classes, migrate)
     if not command.skips_checks and (command.force or not is_old_worker):
         _refuse_other_package(handle, versions, command, cls)
-    return replace(command, deployment=describe_deployment(handle, versions, cls, classes, migrate))
+        _refuse_unclear_classes(handle, unclear)
+    return replace(command, deployment=deployment)
+
+
+def _refuse_unclear_classes(handle: Handle[Any], unclear: Sequence[type]) -> None:
+    """Raise UpgradeRefused for classes of this script that only resemble the stored classes of their names."""
+    if names := ", ".join(sorted(cls.__qualname__ for cls in unclear)):
+        raise UpgradeRefused(
+            f"{named(handle.concoord_info())} stores values of {names}, which another script may have defined. This "
+            f"script has other code under that name. Nothing has changed. To give all those values this script's "
+            f"code, pass classes=[{names}]. To leave them as they are, rename this script's class, or pass check=False."
+        )
 
 
 def _refuse_other_package(handle: Handle[Any], versions: ObjectVersions, command: Upgrade, cls: type) -> None:

@@ -29,6 +29,7 @@ from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
 from concoord_ray.api.objects.deploying import checked_release, prepare_for, refuse_if_skipped
 from concoord_ray.api.objects.lookup import handle_of
+from concoord_ray.api.objects.script_classes import OF_SCRIPT
 from concoord_ray.api.objects.versions import migrate_fingerprints
 from concoord_ray.api.outgoing_calls import moving_calls
 from concoord_ray.client.call_sites import current_site
@@ -407,6 +408,9 @@ def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
     stored = client.call(  # The names of the classes in the object's state, as "module:Class".
         Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
     )
+    if command.deployment is not None:  # It omits a script's classes that merely have the names of stored ones.
+        parts = {part.name for part in command.deployment.parts}
+        stored = [place for place in stored if place in parts or not place.startswith(OF_SCRIPT)]
     spares = _encode_local_versions(place for place in stored if package_of(place) == package)
     while True:
         try:

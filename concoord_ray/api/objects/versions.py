@@ -19,6 +19,7 @@ import msgspec
 
 from concoord_ray.api.class_checks.library_classes import LIBRARY, class_to_send
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for, imports_unchanged
+from concoord_ray.api.objects.script_classes import OF_SCRIPT, Relation, relation_of
 from concoord_ray.api.objects.stored_classes import find_class, hinted_classes, imported_class, is_complete
 from concoord_ray.api.objects.unchanged_source import source_of_own, source_of_stored
 from concoord_ray.errors import NoSuchObject, OtherVersion, UpgradeRefused
@@ -92,7 +93,7 @@ def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerpri
         return {}  # An old worker, whose stored classes the object need not have seen.
     names = versions.classes.keys() - {OWN_CLASS}
     if cls.__module__ != "__main__":  # Other scripts use the object too, and may have unrelated classes of those names.
-        names = {name for name in names if not name.startswith("__main__:")}
+        names = {name for name in names if not name.startswith(OF_SCRIPT)}
     if names and isinstance(handle, SpreadHandle):  # An upgrade gives only these classes to every shard.
         names &= hinted_classes(cls).keys()
     edited = {}
@@ -104,7 +105,8 @@ def edited_stored_classes(handle: Handle[Any], cls: type) -> dict[str, Fingerpri
         held = versions.classes[name]
         if versions.has_had(name, fingerprints):
             continue
-        if len(_other_versions(handle, name, local, held, is_lookup=True)) == len(held):
+        is_other = len(_other_versions(handle, name, local, held, is_lookup=True)) == len(held)
+        if is_other and _relations(handle, versions, name, local, cls, is_lookup=True) <= {Relation.EDIT}:
             edited[name] = fingerprints
     return edited
 
@@ -149,13 +151,21 @@ def read_versions(
 
 def describe_deployment(
     handle: Handle[Any], versions: ObjectVersions, cls: type, classes: Sequence[type], migrate: Any
-) -> Deployment:
-    """Describe the code of an upgrade. ``classes`` are the stored classes that the user has named."""
+) -> tuple[Deployment, list[type]]:
+    """Describe the code of an upgrade. ``classes`` are the stored classes that the user has named.
+
+    Also return the classes of this script that are left out, since they may or may not be edits of stored classes.
+    """
+    unclear = []
     stored = {f"{each.__module__}:{each.__qualname__}": each for each in classes}
     in_own_class = {name for name, _ in version_of(cls).uses} if goes_by_value(cls) else set()
     for name in versions.classes.keys() - stored.keys() - in_own_class - {OWN_CLASS}:
         if (local := find_class(name)) is not None:
-            stored[name] = local
+            relations = _relations(handle, versions, name, local, cls)
+            if relations <= {Relation.EDIT}:
+                stored[name] = local
+            elif relations != {Relation.UNRELATED}:
+                unclear.append(local)
     for name, hinted in hinted_classes(cls).items():
         if name not in stored and name not in in_own_class and _can_send(hinted):
             stored[name] = hinted
@@ -165,8 +175,8 @@ def describe_deployment(
         *_variables(versions, cls),
     )
     if migrate is None:
-        return Deployment(parts)
-    return Deployment(parts, migrate_fingerprints(migrate), _may_hide_edit(handle, versions, cls))
+        return Deployment(parts), unclear
+    return Deployment(parts, migrate_fingerprints(migrate), _may_hide_edit(handle, versions, cls)), unclear
 
 
 def migrate_fingerprints(migrate: Callable[[Any], object]) -> Fingerprints:
@@ -220,6 +230,32 @@ def _other_versions(
     ours = fingerprints_in(local.encoded)  # Unpickled too, since that changes caches and Ray tasks.
     pickles = {each.id: each.pickled for each in versions.classes.get(name, [])}
     return tuple(class_id for class_id in ids if ours.isdisjoint(fingerprints_in(pickles.get(class_id, b""))))
+
+
+def _relations(
+    handle: Handle[Any], versions: ObjectVersions, name: str, local: type, cls: type, *, is_lookup: bool = False
+) -> set[Relation]:
+    """Return what a script's class is to the other stored classes of its name. Empty if the name leaves no doubt."""
+    if not name.startswith(OF_SCRIPT) or name in hinted_classes(cls):
+        return set()
+    if not _can_send(local):  # Then it has no fingerprints, but may be unrelated.
+        others = tuple(each.id for each in versions.classes[name])
+    elif versions.has_had(name, (*_fingerprints_with_id(local), *source_of_stored(local))):
+        return set()
+    else:
+        others = _other_versions(handle, name, local, versions.classes[name], is_lookup=is_lookup)
+    with_pickles = read_versions(handle, with_stored=True, pickles=(name,), is_quick=is_lookup) if others else None
+    relations = set()
+    for each in (with_pickles or versions).classes.get(name, []):
+        # There is no pickle after a change of Python, which the upgrade has to repair.
+        if each.id in others and each.pickled:
+            held = call_or_empty(ClassTable({}).load, each.pickled)
+            defines_object = cls.__module__ == "__main__"
+            if isinstance(held, type):
+                relations.add(relation_of(local, held, defines_object=defines_object))
+            else:  # It needs libraries that this process lacks, or other versions of them.
+                relations.add(Relation.EDIT if defines_object else Relation.UNCLEAR)
+    return relations
 
 
 def _fingerprints_of_pickle(pickled: bytes, *, with_functions: bool) -> set[bytes]:
