@@ -294,7 +294,7 @@ class Method(Generic[P, R]):
         if asyncio._get_running_loop() is not None:
             warn_if_awaited(self._name, result)  # Suggest ``.aio`` if the user wrote ``await h.m()``.
         if type(result) not in PLAIN_TYPES:
-            from concoord_ray.client.lost_changes import refuse_lost_change  # noqa: PLC0415
+            from concoord_ray.runtime.lost_changes import refuse_lost_change  # noqa: PLC0415
 
             refuse_lost_change(result, self._name, self._handle._info.methods)
         return result
@@ -352,8 +352,8 @@ class Method(Generic[P, R]):
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
         result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
         if type(result) not in PLAIN_TYPES:
-            from concoord_ray.client.lost_changes import refuse_lost_change  # noqa: PLC0415
             from concoord_ray.interpreter.cpython.value_uses import AWAITED  # noqa: PLC0415
+            from concoord_ray.runtime.lost_changes import refuse_lost_change  # noqa: PLC0415
 
             refuse_lost_change(result, AWAITED, self._handle._info.methods)
         return result

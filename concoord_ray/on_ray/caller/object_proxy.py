@@ -17,7 +17,6 @@ from types import GeneratorType
 from typing import Any, ClassVar, Protocol
 
 from concoord_ray.client import calls
-from concoord_ray.client.lost_changes import refuse_lost_change
 from concoord_ray.inputs.quoting import quoted
 from concoord_ray.interpreter.cpython.value_uses import AWAITED, is_read_to_end, takes_items_from_self
 from concoord_ray.protocol.commands import (
@@ -30,6 +29,7 @@ from concoord_ray.protocol.commands import (
     any_has,
 )
 from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.lost_changes import refuse_lost_change
 from concoord_ray.runtime.pickling.changed_arguments import ArgumentsBefore, deliver_changes
 from concoord_ray.runtime.pickling.references import proxy_of
 
