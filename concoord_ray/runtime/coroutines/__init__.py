@@ -37,7 +37,12 @@ from types import CoroutineType, FunctionType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from concoord_ray.runtime.coroutines.asyncio_private import owning_gather, state_of, waking_callbacks
+    from concoord_ray.runtime.coroutines.asyncio_private import (
+        is_gather_callback,
+        owning_gather,
+        state_of,
+        waking_callbacks,
+    )
     from concoord_ray.runtime.coroutines.call_queue import CallQueue, QueuedCall
     from concoord_ray.runtime.coroutines.frames import Frame
     from concoord_ray.runtime.coroutines.later_uses import Arguments, LaterUse, uses_after
@@ -58,6 +63,7 @@ if TYPE_CHECKING:
 #: The module of each name that the state machine uses. They are imported lazily, since importing asyncio would slow
 #: down the start of every executor.
 _MODULES = {
+    "is_gather_callback": "asyncio_private",
     "owning_gather": "asyncio_private",
     "state_of": "asyncio_private",
     "waking_callbacks": "asyncio_private",
@@ -98,6 +104,7 @@ __all__ = [
     "all_frames",
     "cancel_for_other_python",
     "drop_unpicklable",
+    "is_gather_callback",
     "is_task_or_pending_future",
     "owning_gather",
     "reducer_of",

@@ -24,7 +24,7 @@ from concoord_ray.runtime.primitives import Alarm, Primitive
 from concoord_ray.runtime.timer import MAX_DELAY_S, refuse_if_remote
 
 
-@stored("Callback")
+@stored("Callback", version=2)
 class Callback(Primitive):
     """A function that the loop will call. Users get it as the handle from ``call_soon`` and ``call_later``."""
 
@@ -34,6 +34,8 @@ class Callback(Primitive):
     lead_ns = 0
     #: The context variables that the function will see, if there are any.
     context: Context | None = None
+    #: If this is the first of the callbacks that a burst has left over: the state machine's ``bursts.Streak``.
+    streak: tuple[int, ...] | None = None
 
     def __init__(
         self, owner: Any, function: Callable[..., object], args: tuple[Any, ...], context: Context | None

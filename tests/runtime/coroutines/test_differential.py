@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.executor.state_machine.effects import async_calls
+from concoord_ray.executor.state_machine.effects import bursts
 from concoord_ray.executor.state_machine.effects.execution_recorder import ExecutionRecorder
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
@@ -138,8 +138,8 @@ def outcome_of(reply: Reply) -> Any:
 def test_our_loop_does_what_asyncio_does(
     write: Callable[[int], str], seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(async_calls, "_STEPS_PER_BURST", 1)  # Each round of the loop is a slot of its own.
-    monkeypatch.setattr(async_calls, "_PAUSE_NS", 1)
+    monkeypatch.setattr(bursts, "STEPS_PER_BURST", 1)  # Each round of the loop is a slot of its own.
+    monkeypatch.setattr(bursts, "_PAUSE_NS", 1)
     # The texts differ, since snapshots keep no tracebacks.
     monkeypatch.setattr(ExecutionRecorder, "report_background_error", lambda *_: None)
     monkeypatch.setattr(SharedValues, "check", lambda *_: None)  # Each process warns for itself.
