@@ -69,14 +69,14 @@ _TRUSTED = (
     *(type, ModuleType, Primitive, AlwaysPicklable, *asyncio_private.FUTURES, asyncio.AbstractEventLoop),
     *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
     *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
-    *(Enum, dt.date, dt.time, dt.timedelta, PurePath),
+    *(Enum, dt.date, dt.time, dt.timedelta, PurePath, range, type(iter(range(0)))),
 )
 _is_trusted = cached_by_class(lambda kind: kind in PLAIN_TYPES or issubclass(kind, _TRUSTED))
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
-_SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([]), deque(), reversed(deque())
+_SEQUENCES: tuple[Any, ...] = [], (), reversed([]), deque(), reversed(deque())
 #: The ``__reduce__`` of these types is quick, and gives their parts.
-_REDUCED = WRAPPERS | {range, slice, reversed, partial} | {type(iter(items)) for items in _SEQUENCES}
+_REDUCED = WRAPPERS | {slice, reversed, partial} | {type(iter(items)) for items in _SEQUENCES}
 
 
 class RefusedAwait(NamedTuple):
