@@ -38,6 +38,8 @@ class Deployment(msgspec.Struct, frozen=True, array_like=True):
     migrate: Fingerprints = ()
     #: Whether the class counts as unchanged, although code that only its Ray tasks import may have been edited.
     may_hide_edit: bool = False
+    #: The pickles of a release's classes that the object may receive later, by "module:Class". They are no parts.
+    spares: dict[str, bytes] = {}
 
 
 class HeldClass(msgspec.Struct, frozen=True):

@@ -44,8 +44,11 @@ def prepare_for(handle: Handle[Any], command: Upgrade, *, cls: type, classes: Se
         _refuse_if_unsure(handle, command, cls)
         return command
     is_old_worker = command.release and versions.release and is_lower_release(command.release, versions.release)
-    deployment, unclear = describe_deployment(handle, versions, cls, classes, migrate)
-    if not command.skips_checks and (command.force or not is_old_worker):
+    applies = command.force or not is_old_worker
+    # Without releases, a later value may as well come from a newer program, whose class must then be used.
+    with_spares = applies and bool(command.release)
+    deployment, unclear = describe_deployment(handle, versions, cls, classes, migrate, with_spares=with_spares)
+    if applies and not command.skips_checks:
         _refuse_other_package(handle, versions, command, cls)
         _refuse_unclear_classes(handle, unclear)
     return replace(command, deployment=deployment)

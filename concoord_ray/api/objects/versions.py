@@ -20,6 +20,7 @@ import msgspec
 from concoord_ray.api.class_checks.library_classes import LIBRARY, class_to_send
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for, imports_unchanged
 from concoord_ray.api.objects.script_classes import OF_SCRIPT, Relation, relation_of
+from concoord_ray.api.objects.spare_classes import spare_classes
 from concoord_ray.api.objects.stored_classes import find_class, hinted_classes, imported_class, is_complete
 from concoord_ray.api.objects.unchanged_source import source_of_own, source_of_stored
 from concoord_ray.errors import NoSuchObject, OtherVersion, UpgradeRefused
@@ -150,7 +151,13 @@ def read_versions(
 
 
 def describe_deployment(
-    handle: Handle[Any], versions: ObjectVersions, cls: type, classes: Sequence[type], migrate: Any
+    handle: Handle[Any],
+    versions: ObjectVersions,
+    cls: type,
+    classes: Sequence[type],
+    migrate: Any,
+    *,
+    with_spares: bool,
 ) -> tuple[Deployment, list[type]]:
     """Describe the code of an upgrade. ``classes`` are the stored classes that the user has named.
 
@@ -174,9 +181,10 @@ def describe_deployment(
         *(_stored_class(handle, versions, name, stored[name]) for name in sorted(stored)),
         *_variables(versions, cls),
     )
+    spares = spare_classes(cls, list(stored.values())) if with_spares else {}
     if migrate is None:
-        return Deployment(parts), unclear
-    return Deployment(parts, migrate_fingerprints(migrate), _may_hide_edit(handle, versions, cls)), unclear
+        return Deployment(parts, spares=spares), unclear
+    return Deployment(parts, migrate_fingerprints(migrate), _may_hide_edit(handle, versions, cls), spares), unclear
 
 
 def migrate_fingerprints(migrate: Callable[[Any], object]) -> Fingerprints:

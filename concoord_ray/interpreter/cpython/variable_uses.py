@@ -41,6 +41,16 @@ class NameUses:
         """Return the attributes that it reads or calls, of any object."""
         return self._operands(*_LOADS_ATTRIBUTE)
 
+    def attributes_of_values(self) -> set[str]:
+        """Return the attributes that it reads or calls, except directly of ``self`` or of a global."""
+        names = set()
+        for step, after in pairwise(self._steps):
+            loaded = step.argval[-1] if "FAST" in step.opname and type(step.argval) is tuple else step.argval  # Fused.
+            is_self = ("FAST" in step.opname or step.opname == "LOAD_DEREF") and loaded == "self"
+            if after.opname in _LOADS_ATTRIBUTE and not is_self and step.opname != "LOAD_GLOBAL":
+                names.add(after.argval)
+        return names
+
     def assigned_attributes(self) -> set[str]:
         """Return the attributes that it assigns to, of any object."""
         return self._operands("STORE_ATTR")

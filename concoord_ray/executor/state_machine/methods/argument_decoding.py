@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from typing_extensions import override
 
@@ -66,6 +66,25 @@ class _ArgumentTable(GroupTable):
         return ActorHandle(actor_id, *fields)
 
 
+_Table = TypeVar("_Table", bound=_ArgumentTable)
+
+
+class _StoringTable(_ArgumentTable):
+    """For values that an object may store. A class that is new to it is taken from the spares of its release."""
+
+    objects: ObjectTable
+
+    @override
+    def _if_unknown(self, full_name: str) -> list[Any]:
+        record = self.record
+        pickled = (self.objects.record(record.info.family) or record).history.spares.get(full_name)
+        if pickled is None:
+            return super()._if_unknown(full_name)
+        record.group.add_class_if_missing(full_name, pickled, full_name, self.objects.library)
+        self._names = [record.code.names, *(code.names for code in record.group.codes)]
+        return [names[full_name] for names in self._names if full_name in names] or super()._if_unknown(full_name)
+
+
 class ArgumentDecoder:
     """Decodes arguments, and opens opaque values, for the objects of one table."""
 
@@ -83,14 +102,15 @@ class ArgumentDecoder:
         may_store = may_need_log(record.info.methods.get(call.method, 0)) and type(current().effects) is not ReadEffects
         if may_store and self._objects.effects.rules_version >= _READS_STORE_SINCE:
             return self.decode_for_write(record, call)
-        classes = self._classes_of(record)
+        classes = self._classes_of(record, _ArgumentTable)
         self._last_read = executing()
         self._classes_of_read = classes.received
         return classes.arguments(call.args, partial(self._make_handle, []), call.values)
 
     def decode_for_write(self, record: Record, call: Call, locks: list[Record] | None = None) -> Arguments:
         """Decode arguments that the method may store. Locks passed as instances are also appended to ``locks``."""
-        classes = self._classes_of(record)
+        classes = self._classes_of(record, _StoringTable)
+        classes.objects = self._objects
         locks = [] if locks is None else locks
         handle_ids: list[int] = []
         is_sharing = shares_locks(record.info.methods)  # Whether the called object is a built-in lock or condition.
@@ -108,7 +128,8 @@ class ArgumentDecoder:
     def decode_result(self, object_id: int, data: bytes) -> Any:
         """Decode the result of an object's outgoing call. Its classes join the group, like an argument's."""
         record = self._objects[object_id]
-        classes = self._classes_of(record)
+        classes = self._classes_of(record, _StoringTable)
+        classes.objects = self._objects
         classes.receiver = object  # Even a container's code needs the value itself.
         classes.is_for_result = True
         result = classes.load(data, handle_for)
@@ -153,10 +174,10 @@ class ArgumentDecoder:
             seen.update(classes.received)
         return opened
 
-    def _classes_of(self, record: Record) -> GroupTable:
+    def _classes_of(self, record: Record, kind: type[_Table]) -> _Table:
         """Return the table that resolves the classes in arguments: first by the object's code, then by its group's."""
         names = [record.code.names, *(code.names for code in record.group.codes)]
-        classes = _ArgumentTable(self._objects.library.by_id, names, record.group.installed)
+        classes = kind(self._objects.library.by_id, names, record.group.installed)
         classes.record = record
         classes.receiver = record.code.cls
         return classes

@@ -19,6 +19,8 @@ class UpgradeHistory(msgspec.Struct, frozen=True, array_like=True):
     release_version: int = 0
     #: The fingerprints of the ``migrate`` function that ran last.
     last_migrate: Fingerprints = ()
+    #: The ``Deployment.spares`` of the current release. The first value of such a class gets this version of it.
+    spares: dict[str, bytes] = {}
 
     def release_of(self, version: int) -> str:
         """Return the release of an object that now has this version, for users. Empty if it has none."""

@@ -196,12 +196,19 @@ class _UpgradeDecision:
         replaced = [_union(self._current.get(part.name, ()), part.replaces) for part in self._changed]
         sources = {each for part in self._changed for each in part.source}  # That of a variant stays current.
         past = _union(history.past, (each for each in _union(*replaced) if each not in sources))
-        history = replace(history, current=current, past=past)
+        spares = self._spares_after(is_new_version=is_new_version)
+        history = replace(history, current=current, past=past, spares=spares)
         if self._command.release:
             history = replace(history, release=self._command.release, release_version=version)
         if self._command.migrate and (runs_migrate or not history.last_migrate):
             history = replace(history, last_migrate=self._deployment.migrate)
         return history
+
+    def _spares_after(self, *, is_new_version: bool) -> dict[str, bytes]:
+        """Return the spares of all workers of this release, which may have imported different modules."""
+        is_runnable = all(code.is_runnable for code in self._record.group.codes)
+        is_repeat = self._command.release and not self._is_higher and not is_new_version and is_runnable
+        return (self._history.spares if is_repeat else {}) | self._deployment.spares
 
     def _migrations_after(self) -> tuple[bytes, ...] | None:
         """Return ``Record.migrations``. A function that the object does not need counts as having run."""

@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from concoord_ray.executor.state_machine.tables.answers import run
-from concoord_ray.executor.state_machine.tables.groups import Group, Record
+from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.protocol.deployments import CodePart
 from concoord_ray.runtime.context import CallContext
-from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.pickling.user_code.user_code import Code, Library
-from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 
 
 def add_stored_classes(
@@ -32,15 +30,7 @@ def add_stored_classes(
         if before not in added:
             for part in classes:
                 # An error does not fail the upgrade: a call that passes such a value raises it, and stores nothing.
-                run(context, _add_class, (group, part, library))
+                run(context, group.add_class_if_missing, (part.name, part.cls, part.fingerprints[0].hex(), library))
             added[before] = group.codes[len(before) :]
         for code in added[before]:
             group.add_code(code, library)
-
-
-def _add_class(group: Group, part: CodePart, library: Library) -> None:
-    if all(part.name not in code.names for code in group.codes):
-        table = ClassTable(library.by_id, [code.names for code in group.codes], group.installed)
-        with numbering(part.fingerprints[0].hex()):
-            table.load(part.cls)
-        group.add_classes(table.classes(), table.imported, library)

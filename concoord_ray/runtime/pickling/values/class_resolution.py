@@ -201,9 +201,11 @@ class ClassTable:
     def _named(self, full_name: str) -> list[Any]:
         """Return the object's classes with a full name, in order of preference."""
         named = [names[full_name] for names in self._names if full_name in names]
-        if not named and package_of(full_name) in self._installed:
-            return [import_name(*full_name.split(":"))]
-        return named
+        return named or self._if_unknown(full_name)
+
+    def _if_unknown(self, full_name: str) -> list[Any]:
+        """Return the class to prefer for a name that the object has no class of, if there is one."""
+        return [import_name(*full_name.split(":"))] if package_of(full_name) in self._installed else []
 
     def _known(self, version: Version) -> Any:
         """Return the existing class to use for an arriving version, or None if the class has to be created.
