@@ -45,7 +45,7 @@ from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.class_members import find_definition, functions_in
 from concoord_ray.runtime.known_tools import is_checked_by_typeguard
 from concoord_ray.runtime.methods import method_flags
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
+from concoord_ray.runtime.packages.installed import is_installed
 
 logger = logging.getLogger(__name__)
 

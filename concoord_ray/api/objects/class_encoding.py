@@ -40,6 +40,7 @@ from concoord_ray.runtime.coroutines.checks import (
 )
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source, needs_source
 from concoord_ray.runtime.methods import method_flags
+from concoord_ray.runtime.packages.pinned import pin
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import fingerprints_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
@@ -50,7 +51,6 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     version_of,
 )
 from concoord_ray.runtime.pickling.class_versions.mutated_variables import mutated_variables
-from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.tracebacks import clear_source_cache, with_source
 from concoord_ray.runtime.pickling.values.values import encode_class

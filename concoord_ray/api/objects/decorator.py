@@ -13,14 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from types import FrameType, FunctionType
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    ParamSpec,
-    Protocol,
-    TypeVar,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 import ray
 
@@ -35,10 +28,7 @@ from concoord_ray.api.class_checks.library_classes import (
 )
 from concoord_ray.api.objects.class_encoding import attach_sources, needs_asyncio, set_lenient, set_refused_methods
 from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass, find_options
-from concoord_ray.errors import (
-    ConfigurationError,
-    NotDeterministic,
-)
+from concoord_ray.errors import ConfigurationError, NotDeterministic
 from concoord_ray.inputs.quoting import quoted
 from concoord_ray.on_ray.caller.actor_compatibility import check_methods, concurrency_limit
 from concoord_ray.on_ray.caller.handle import Handle
@@ -47,10 +37,10 @@ from concoord_ray.runtime.class_members import OnClass, find_definition, functio
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.coroutines.checks import async_functions, refusals, shared_primitives
 from concoord_ray.runtime.methods import check_names, method_flags
-from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.packages.installed import is_of_library, package_of
+from concoord_ray.runtime.packages.pinned import pin
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.function_caches import make_replicable
-from concoord_ray.runtime.pickling.values.class_resolution import is_of_library, package_of
 from concoord_ray.runtime.typed import Options, Typed
 
 if TYPE_CHECKING:

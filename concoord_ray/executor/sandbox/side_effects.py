@@ -32,7 +32,7 @@ from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, sandboxed_call
 from concoord_ray.runtime.coroutines.source import has_source
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
+from concoord_ray.runtime.packages.installed import is_installed
 from concoord_ray.runtime.read_only_effects import ReadEffects, ReadOnlyEffects
 
 #: These packages write logs or scratch files, or start a program only to learn about the machine.

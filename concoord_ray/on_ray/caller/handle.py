@@ -57,7 +57,7 @@ from concoord_ray.protocol.commands import Call, Help, Lookup, MethodFlag, Objec
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, key_of, keyed_name, shard_of, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, check_name_is_unambiguous, no_method
-from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.packages.pinned import pin
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.runtime.pickling.references import Reference
 

@@ -17,6 +17,7 @@ from weakref import ReferenceType, WeakKeyDictionary, WeakValueDictionary
 
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.class_members import functions_in
+from concoord_ray.runtime.packages.installed import is_installed
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     code_used_by,
@@ -24,7 +25,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     sent_functions,
     used_part,
 )
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value, is_installed
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.cloudpickle_private import has_class_id, slot_names
 from concoord_ray.runtime.pickling.value_parts import is_long_text
 from concoord_ray.runtime.safe_repr import identity, type_name

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 
 import cloudpickle
 
+from concoord_ray.runtime.packages.pinned import pinned
 from concoord_ray.runtime.pickling.class_versions import sent_by_value
-from concoord_ray.runtime.pickling.class_versions.pinned_packages import pinned
 
 Load = Callable[..., types.ModuleType]
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from concoord_ray.protocol.commands import PROXY_CALL, PROXY_COPY, PROXY_DESCRIBE, PROXY_GET
 from concoord_ray.runtime.class_members import find_definition
-from concoord_ray.runtime.pickling.values.class_resolution import is_of_library
+from concoord_ray.runtime.packages.installed import is_of_library
 
 
 def _describe(instance: Any, cls: type) -> dict[str, str] | None:

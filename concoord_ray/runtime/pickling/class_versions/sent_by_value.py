@@ -6,22 +6,17 @@ is not installed, or belongs to the package of a replicated class. The decision 
 
 from __future__ import annotations
 
-import functools
 import sys
-import sysconfig
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import cloudpickle
 
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.pickling.class_versions.pinned_packages import NEVER_SENT, pinned
+from concoord_ray.runtime.packages.installed import is_installed
+from concoord_ray.runtime.packages.pinned import NEVER_SENT, pinned
 from concoord_ray.runtime.pickling.cloudpickle_private import pickles_by_value
 
-_INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
-#: Folders of installed packages, in every Python installation and every home directory.
-_SITES = frozenset({"site-packages", "dist-packages"})
 #: The cached results of ``register_if_by_value``, by top-level package.
 _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(NEVER_SENT, False)}
 
@@ -43,21 +38,6 @@ def register_if_by_value(package: str) -> bool:
         if _by_value[package]:
             cloudpickle.register_pickle_by_value(module)
     return _by_value[package]
-
-
-def is_installed(file: str) -> bool:
-    """Return whether a file belongs to Python or to an installed package, in whichever folder it was installed."""
-    path = Path(file)
-    if not _SITES.isdisjoint(path.parts) or any(path.is_relative_to(folder) for folder in _INSTALLED):
-        return True
-    return any(part.name in _installed_in(part.parent) for part in (path, *path.parents))
-
-
-@functools.cache
-def _installed_in(folder: Path) -> frozenset[str]:
-    """Return the files and folders that installers have put into a folder, as ``pip install --target`` does."""
-    records = (record.read_text("utf-8", "replace") for record in folder.glob("*.dist-info/RECORD"))
-    return frozenset(line.partition(",")[0].partition("/")[0] for record in records for line in record.splitlines())
 
 
 def is_compiled(module: Any) -> bool:

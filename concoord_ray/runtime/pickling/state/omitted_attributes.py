@@ -15,10 +15,10 @@ from types import FunctionType
 from typing import Any
 
 from concoord_ray.runtime.class_members import cached_by_class, find_definition
+from concoord_ray.runtime.packages.installed import is_of_library
 from concoord_ray.runtime.pickling.paths import came_by_value
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import pickling_base, with_attributes
 from concoord_ray.runtime.pickling.state.probe_pickling import by_identity, fault_of, size_of
-from concoord_ray.runtime.pickling.values.class_resolution import is_of_library
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: Larger attributes stay omitted. They are most likely a model or an index that the library loads again.

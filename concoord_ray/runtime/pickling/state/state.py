@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import copyreg
 import pickle
-import sys
-import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -27,6 +25,7 @@ from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.coroutines.source import OLDER, is_imported, needs_source
 from concoord_ray.runtime.hash_numbers import are_numbers_in_use, number_of, with_number
+from concoord_ray.runtime.packages.installed import is_trusted_module
 from concoord_ray.runtime.pickling.class_versions.code_versions import Version, fields_of, received_version
 from concoord_ray.runtime.pickling.cloudpickle_private import REDUCERS, add_global, copies_function, with_bytecode
 from concoord_ray.runtime.pickling.paths import came_by_value
@@ -52,7 +51,6 @@ _FILLING = ("__setitem__", "append", "extend")
 #: The methods that unpickling calls if it creates an object by calling its class.
 _CALLED = ("__init__", "__call__", "__prepare__")
 PYTHON_METHODS = (FunctionType, classmethod, staticmethod)
-_KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
 
 #: Returns the reduction of an object, given the pickler and the object.
 Reduce = Callable[[Any, Any], Any]
@@ -237,15 +235,6 @@ def runs_to_restore(obj: Any) -> bool:
     return any(_defines_user_method(base, name) for base in kind.__mro__[:-1] for name in names & vars(base).keys())
 
 
-def raised_in(error: BaseException) -> str:
-    """Return " (raised in function of file)" if user code raised an error, and "" if Python's code or ours did."""
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if not frames or is_trusted_module(frames[-1].f_globals.get("__name__")):
-        return ""
-    code = frames[-1].f_code
-    return f" (raised in {getattr(code, 'co_qualname', code.co_name)} of {code.co_filename})"
-
-
 def _defines_user_method(base: type, name: str) -> bool:
     """Return whether a class defines a method itself, rather than inheriting it, and the method is user code."""
     method = vars(base).get(name)
@@ -254,8 +243,3 @@ def _defines_user_method(base: type, name: str) -> bool:
     return came_by_value(base) or (
         isinstance(method, PYTHON_METHODS) and not is_trusted_module(vars(base).get("__module__"))
     )
-
-
-def is_trusted_module(module: object) -> bool:
-    """Return whether a module belongs to Python, to this package, or to a package that we pickle with."""
-    return not isinstance(module, str) or (module.partition(".")[0] in _KNOWN_PACKAGES and module != "__main__")

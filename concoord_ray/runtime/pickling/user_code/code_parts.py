@@ -27,6 +27,7 @@ from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.coroutines.source import is_imported
 from concoord_ray.runtime.known_tools import is_beartype_wrapper, is_caching_logger
+from concoord_ray.runtime.packages.installed import package_of
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import FULL_BUDGET, digest
 from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_dispatcher
@@ -44,7 +45,6 @@ from concoord_ray.runtime.pickling.user_code.inner_values import (
     values_in,
 )
 from concoord_ray.runtime.pickling.value_parts import PLAIN, is_iterator
-from concoord_ray.runtime.pickling.values.class_resolution import package_of
 from concoord_ray.runtime.pickling.values.values import is_generator_manager
 from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import identity

@@ -28,6 +28,7 @@ from concoord_ray.protocol.deployments import Fingerprints
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import clear_class_caches, is_added_method
 from concoord_ray.runtime.hash_numbers import assign_number, numbering, series
+from concoord_ray.runtime.packages.installed import is_of_library, package_of
 from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,
@@ -49,7 +50,7 @@ from concoord_ray.runtime.pickling.user_code.code_parts import (
 )
 from concoord_ray.runtime.pickling.user_code.inner_values import locations_in
 from concoord_ray.runtime.pickling.user_code.shared_values import SharedValues
-from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, is_of_library, package_of
+from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.pickling.values.unpickling import Unpickler
 from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.signatures import with_builtin_methods

@@ -24,16 +24,15 @@ from __future__ import annotations
 
 import hashlib
 import io
-import sys
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
 from types import CodeType, FunctionType
 from typing import Any
 
 from concoord_ray.interpreter.cpython.set_layouts import order_constants
-from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
 from concoord_ray.runtime.hash_numbers import make_numbered_class
+from concoord_ray.runtime.packages.installed import is_of_library, package_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, Version, received_version, set_version
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import mark_incomplete
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
@@ -311,14 +310,3 @@ def _without_builds(uses: Sequence[tuple[str, bytes]]) -> list[bytes]:
 def _function_with_ordered_sets(code: CodeType, *arguments: Any) -> FunctionType:
     order_constants(code)
     return make_function(code, *arguments)
-
-
-def package_of(name: str) -> str:
-    """Return the top-level package of a module, or of "module:Class"."""
-    return name.partition(":")[0].partition(".")[0]
-
-
-def is_of_library(module: str) -> bool:
-    """Return whether a module belongs to neither Python, this package nor cloudpickle."""
-    package = package_of(module)
-    return package not in (PACKAGE, "cloudpickle") and package not in sys.stdlib_module_names

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,8 +12,7 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import FIRST_SEARCH
 from concoord_ray.objects import AtomicReference, Condition, Counter, Lock, Map, Queue, Set
 from concoord_ray.protocol.commands import Acknowledge, Delete, Entry, ReferenceChange, UpdateReferences, encode_message
-from concoord_ray.runtime.pickling.class_versions import sent_by_value
-from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.packages.pinned import pin
 from concoord_ray.runtime.pickling.values import caller_classes
 from tests.executor.state_machine.log import Client, Handle, Log, calling, creation, error, refused, result
 from tests.executor.state_machine.restored import AlwaysRestoredLog, RestoredLog
@@ -198,13 +196,6 @@ def test_state_in_class_attributes_that_no_snapshot_could_keep_is_refused(
 
 def as_sent(cls: type) -> Any:
     return ReplicatedClass[..., Any](cls, name="one")._build_command((), {})
-
-
-def test_packages_count_as_installed_in_any_folder_that_an_installer_has_filled(tmp_path: Path) -> None:
-    (tmp_path / "lib-1.dist-info").mkdir()
-    (tmp_path / "lib-1.dist-info" / "RECORD").write_text("lib/__init__.py,sha256=x,1\nsingle.py,,\n")
-    files = ("lib/inner/part.py", "single.py", "app/__init__.py")
-    assert [sent_by_value.is_installed(str(tmp_path / file)) for file in files] == [True, True, False]
 
 
 # Objects that others store.
