@@ -17,9 +17,9 @@ from typing import Any
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import OnClass
+from concoord_ray.runtime.packages.class_names import found_at
+from concoord_ray.runtime.packages.file_hashes import LIBRARY_MARK, PACKAGE_HASH, hash_folders
 from concoord_ray.runtime.packages.installed import is_installed, package_of
-from concoord_ray.runtime.pickling.class_versions.class_names import found_at
-from concoord_ray.runtime.pickling.class_versions.installed_packages import LIBRARY_MARK, PACKAGE_HASH, hash_folders
 
 #: A placeholder for such a subclass's module name, so that the library's package is not sent by value.
 LIBRARY = "<library>"

@@ -40,8 +40,8 @@ from concoord_ray.runtime.coroutines.checks import (
 )
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source, needs_source
 from concoord_ray.runtime.methods import method_flags
+from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import fingerprints_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     PYTHON,

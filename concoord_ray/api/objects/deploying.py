@@ -17,7 +17,7 @@ from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import ObjectInfo, Upgrade
 from concoord_ray.protocol.deployments import ObjectVersions, is_lower_release
 from concoord_ray.protocol.reports import UpgradeReport
-from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_installed
+from concoord_ray.runtime.packages.file_hashes import hash_installed
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.state.state import named
 

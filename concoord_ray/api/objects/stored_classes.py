@@ -19,7 +19,7 @@ from weakref import WeakSet
 
 from concoord_ray.runtime.class_members import OnClass, functions_in
 from concoord_ray.runtime.coroutines.source import lines_of_file, parse_file
-from concoord_ray.runtime.pickling.class_versions.class_names import found_at, full_name_of
+from concoord_ray.runtime.packages.class_names import found_at, full_name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.cloudpickle_private import global_names

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from concoord_ray.api.objects.stored_classes import hinted_classes
 from concoord_ray.protocol.deployments import Fingerprints
 from concoord_ray.runtime.coroutines.source import parse_file
-from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
     fingerprint_of_functions,
     fingerprints_without,

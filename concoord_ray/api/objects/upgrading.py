@@ -52,9 +52,9 @@ from concoord_ray.protocol.commands import EndWait, Lookup, MethodFlag, ObjectIn
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
+from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.packages.installed import package_of
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.state.state import named

@@ -30,7 +30,7 @@ from concoord_ray.protocol.commands import ListVersions, Upgrade
 from concoord_ray.protocol.deployments import OWN_CLASS, CodePart, Deployment, Fingerprints, HeldClass, ObjectVersions
 from concoord_ray.protocol.reports import decode_upgrade_report
 from concoord_ray.runtime.class_members import is_builtin
-from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
     exact_fingerprint,
     fingerprint_of_functions,

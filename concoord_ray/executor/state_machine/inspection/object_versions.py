@@ -19,10 +19,9 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import TimedNotice
 from concoord_ray.runtime.packages.installed import package_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, received_version
-from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_as_imported
 from concoord_ray.runtime.pickling.state.probe_pickling import instances_in
 from concoord_ray.runtime.pickling.state.state import StatePickler, named
-from concoord_ray.runtime.pickling.user_code.user_code import Code
+from concoord_ray.runtime.pickling.user_code.user_code import Code, hash_as_imported
 from concoord_ray.runtime.pickling.values.opaque_values import OpaqueClass, has_opaque_classes
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 

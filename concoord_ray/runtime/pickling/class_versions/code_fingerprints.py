@@ -27,8 +27,8 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.coroutines.source import attached_source, find_source, has_source
 from concoord_ray.runtime.known_tools import is_beartype_wrapper
+from concoord_ray.runtime.packages.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
-from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,
     CodeGraph,

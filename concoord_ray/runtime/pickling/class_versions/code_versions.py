@@ -54,8 +54,8 @@ from concoord_ray.runtime.known_tools import (
     parts_of_hint,
     proxy_parts,
 )
+from concoord_ray.runtime.packages.class_names import full_name_of, name_of
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
-from concoord_ray.runtime.pickling.class_versions.class_names import full_name_of, name_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import (
     as_written,

@@ -15,7 +15,7 @@ import typing
 from collections.abc import Iterable
 from typing import Any
 
-from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.safe_repr import identity
 
 #: The options of a field that change what a model does. ``metadata`` has the constraints and the validators.

@@ -23,7 +23,7 @@ import cloudpickle
 from concoord_ray.interpreter.cpython.code_objects import parts_for_fingerprint
 from concoord_ray.interpreter.cpython.variable_uses import NameUses
 from concoord_ray.protocol.commands import encode_plain
-from concoord_ray.runtime.pickling.class_versions.class_names import name_of
+from concoord_ray.runtime.packages.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, Items, counts_as, reader_of
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens

@@ -45,7 +45,7 @@ from types import (
 from typing import Any, NoReturn
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.pickling.class_versions.class_names import all_classes
+from concoord_ray.runtime.packages.class_names import all_classes
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import (
     Reducer,
     lossless_reducer,

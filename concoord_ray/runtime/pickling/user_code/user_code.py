@@ -17,6 +17,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 from typing_extensions import override
@@ -28,8 +29,9 @@ from concoord_ray.protocol.deployments import Fingerprints
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import clear_class_caches, is_added_method
 from concoord_ray.runtime.hash_numbers import assign_number, numbering, series
+from concoord_ray.runtime.packages.class_names import name_of
+from concoord_ray.runtime.packages.file_hashes import LIBRARY_MARK, hash_installed
 from concoord_ray.runtime.packages.installed import is_of_library, package_of
-from concoord_ray.runtime.pickling.class_versions.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     ID_BYTES,
     PYTHON,
@@ -37,7 +39,6 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import (
     received_version,
     version_of,
 )
-from concoord_ray.runtime.pickling.class_versions.installed_packages import hash_as_imported
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.state.state import StatePickler
 from concoord_ray.runtime.pickling.user_code.code_parts import (
@@ -59,6 +60,7 @@ from concoord_ray.runtime.signatures import with_builtin_methods
 LOCAL = "<locals>"
 #: The flags of a class's methods by name, and its description.
 _Interface = tuple[dict[str, int], About]
+_as_imported: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
 class StoredCode(msgspec.Struct, frozen=True):
@@ -384,3 +386,15 @@ class Library:
     def _add_classes(self, code: Code) -> None:
         self._counts.update(code.classes.keys())
         self.by_id.update(code.classes)
+
+
+def hash_as_imported(cls: type) -> str:
+    """Return ``hash_installed`` for the base of an unpickled empty subclass, as of this process's first call for it.
+
+    Return "" for any other class, and if the base was sent by value.
+    """
+    if LIBRARY_MARK not in vars(cls) or received_version(base := cls.__bases__[0]) is not None:
+        return ""
+    if base not in _as_imported:
+        _as_imported[base] = hash_installed(base)
+    return _as_imported[base]

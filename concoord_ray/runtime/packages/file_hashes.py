@@ -7,17 +7,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from weakref import WeakKeyDictionary
-
-from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
 
 #: The class attribute that marks the empty subclass that is replicated in place of a library's class.
 LIBRARY_MARK = "__concoord_library_subclass__"
 #: In the ``About.place`` of such a subclass, this text precedes the hash of its package. ``About`` cannot get a new
 #: field, and a change of ``About.source`` would count as an edit.
 PACKAGE_HASH = ", package hash "
-
-_as_imported: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
 def hash_folders(package: str) -> str:
@@ -36,18 +31,6 @@ def hash_installed(cls: type) -> str:
         return hash_folders(package)
     file = getattr(module, "__file__", None)
     return _hash_files([(Path(file).parent, Path(file))]) if file else ""
-
-
-def hash_as_imported(cls: type) -> str:
-    """Return ``hash_installed`` for the base of an unpickled empty subclass, as of this process's first call for it.
-
-    Return "" for any other class, and if the base was sent by value.
-    """
-    if LIBRARY_MARK not in vars(cls) or received_version(base := cls.__bases__[0]) is not None:
-        return ""
-    if base not in _as_imported:
-        _as_imported[base] = hash_installed(base)
-    return _as_imported[base]
 
 
 def _hash_files(files: Iterable[tuple[Path, Path]]) -> str:
