@@ -24,7 +24,7 @@ from concoord_ray.protocol.applied import SliceExecuted
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import NO_SESSION, Deliver
+from concoord_ray.protocol.commands import NO_SESSION, Deliver, named
 from concoord_ray.protocol.decoding import command_of, decode_batch
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_messages import (
@@ -45,7 +45,6 @@ from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
 from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
-from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.safe_repr import text_of
 
 #: Once a job has taken this long, it ends after the current slot. The replies so far can then be sent, and a crash in a

@@ -1039,3 +1039,8 @@ encode_message = msgspec.msgpack.Encoder().encode
 encode_plain = encode_message
 decode_plain = msgspec.msgpack.Decoder().decode
 decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
+
+
+def named(info: ObjectInfo) -> str:
+    """Return the class, id and name of an object, for errors."""
+    return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")

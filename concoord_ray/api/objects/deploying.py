@@ -14,12 +14,11 @@ from concoord_ray.api.class_checks.library_classes import LIBRARY
 from concoord_ray.api.objects.versions import describe_deployment, read_versions
 from concoord_ray.errors import ConfigurationError, OtherVersion, UpgradeRefused
 from concoord_ray.on_ray.caller.handle import Handle
-from concoord_ray.protocol.commands import ObjectInfo, Upgrade
+from concoord_ray.protocol.commands import ObjectInfo, Upgrade, named
 from concoord_ray.protocol.deployments import ObjectVersions, is_lower_release
 from concoord_ray.protocol.reports import UpgradeReport
 from concoord_ray.runtime.packages.file_hashes import hash_installed
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.state.state import named
 
 
 def checked_release(release: Any) -> str:

@@ -48,7 +48,7 @@ from concoord_ray.errors import (
 from concoord_ray.interpreter.time_zones import local_zone
 from concoord_ray.on_ray.caller.actor_compatibility import concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
-from concoord_ray.protocol.commands import EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has
+from concoord_ray.protocol.commands import EndWait, Lookup, MethodFlag, ObjectInfo, Upgrade, any_has, named
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
@@ -57,7 +57,6 @@ from concoord_ray.runtime.packages.installed import package_of
 from concoord_ray.runtime.packages.pinned import pin
 from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.typed import Family, Typed
 

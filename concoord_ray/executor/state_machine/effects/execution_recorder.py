@@ -14,10 +14,9 @@ from concoord_ray.executor.state_machine.core.replies import Answer
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.comparison_schedule import may_diverge
 from concoord_ray.protocol.applied import CallRaised, TimerRaised
-from concoord_ray.protocol.commands import REFUSED, Outcome
+from concoord_ray.protocol.commands import REFUSED, Outcome, named
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
-from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.pickling.values.exceptions import error_summary, error_text
 
 _ERROR_CHARACTERS = 300

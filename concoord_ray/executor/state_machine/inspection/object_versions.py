@@ -13,14 +13,14 @@ from concoord_ray.executor.state_machine.tables.answers import no_such_id
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import OTHER_LIMIT, ListVersions, encode_message
+from concoord_ray.protocol.commands import OTHER_LIMIT, ListVersions, encode_message, named
 from concoord_ray.protocol.deployments import OWN_CLASS, HeldClass, ObjectVersions
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import TimedNotice
 from concoord_ray.runtime.packages.installed import package_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, received_version
 from concoord_ray.runtime.pickling.state.probe_pickling import instances_in
-from concoord_ray.runtime.pickling.state.state import StatePickler, named
+from concoord_ray.runtime.pickling.state.state import StatePickler
 from concoord_ray.runtime.pickling.user_code.user_code import Code, hash_as_imported
 from concoord_ray.runtime.pickling.values.opaque_values import OpaqueClass, has_opaque_classes
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty

@@ -29,12 +29,11 @@ from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import raised, value
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.protocol.callers import DETACHED, IN_TASK, Owner, Scope
-from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo, named
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.runtime.pickling.groups.group_data import Reader
-from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.primitives import Pin, Primitive, Waiter
 from concoord_ray.runtime.safe_repr import summary_of
 

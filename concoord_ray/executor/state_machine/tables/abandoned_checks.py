@@ -12,10 +12,10 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.protocol.commands import named
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.executor_results import Divergence
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.runtime.pickling.state.state import named
 
 #: The status names at most this many objects.
 _MAX_WARNINGS = 10

@@ -21,11 +21,10 @@ from concoord_ray.errors import UpgradeRefused
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.upgrade_history import UpgradeHistory
 from concoord_ray.executor.state_machine.upgrades.version_rules import DecidedUpgrade, is_known, is_recompiled
-from concoord_ray.protocol.commands import Upgrade
+from concoord_ray.protocol.commands import Upgrade, named
 from concoord_ray.protocol.deployments import OWN_CLASS, CodePart, Deployment, Fingerprints, is_lower_release
 from concoord_ray.runtime.packages.file_hashes import PACKAGE_HASH
 from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES
-from concoord_ray.runtime.pickling.state.state import named
 
 
 class _Age(enum.Enum):

@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from concoord_ray.protocol.changes import Change
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.commands import ObjectInfo, named
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.packages.installed import is_trusted_module, raised_in
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
@@ -32,7 +32,7 @@ from concoord_ray.runtime.pickling.paths import (
     references_of,
     variables_used_by,
 )
-from concoord_ray.runtime.pickling.state.state import PYTHON_METHODS, Reduce, StatePickler, named
+from concoord_ray.runtime.pickling.state.state import PYTHON_METHODS, Reduce, StatePickler
 from concoord_ray.runtime.pickling.value_parts import PLAIN
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.pickling.values.unpickling import Factories, Unpickler

@@ -20,7 +20,6 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.coroutines.source import OLDER, is_imported, needs_source
@@ -200,11 +199,6 @@ class Dropping:
     def _drop(self, kind: type) -> Any:
         self.dropped.append(kind)
         return type(None), ()
-
-
-def named(info: ObjectInfo) -> str:
-    """Return the class, id and name of an object, for errors."""
-    return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")
 
 
 def runs_to_restore(obj: Any) -> bool:
