@@ -21,8 +21,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from concoord_ray.interpreter.garbage_collector import gc_disabled
 from concoord_ray.on_ray.token_files import create_token
-from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from tests.executor.state_machine.log import Client, Log
 from tests.runtime.pickling.releases import Load, loader
 from tests.support.certificates import make_certificates

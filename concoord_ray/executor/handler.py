@@ -20,6 +20,7 @@ from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.interpreter.allocator import Trimmer
+from concoord_ray.interpreter.garbage_collector import gc_disabled
 from concoord_ray.protocol.applied import SliceExecuted
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -44,7 +45,6 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
-from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from concoord_ray.runtime.safe_repr import text_of
 
 #: Once a job has taken this long, it ends after the current slot. The replies so far can then be sent, and a crash in a

@@ -38,12 +38,11 @@ from concoord_ray.api.shipped import MultiLock
 from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.on_ray.caller.methods import Method
 from concoord_ray.on_ray.caller.object_proxy import is_proxy
+from concoord_ray.protocol.checksums import hash_tokens, strong_hash_of
 from concoord_ray.runtime.packages.installed import is_installed
 from concoord_ray.runtime.packages.pinned import NEVER_SENT
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, reader_of
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
-from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
-from concoord_ray.runtime.pickling.value_parts import strong_hash_of
 
 #: A hasher retains every value that it has seen, so it is replaced after this many items.
 _ITEMS_PER_HASHER = 1000

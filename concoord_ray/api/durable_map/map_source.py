@@ -20,12 +20,12 @@ from typing import Any
 
 from concoord_ray.api.durable_map.map_hashes import NOT_PLAIN, as_comparable, is_service, is_users_module, unbound
 from concoord_ray.interpreter.cpython.variable_uses import NameUses
+from concoord_ray.protocol.checksums import hash_tokens
 from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import hash_text, read_bytecode, source_in
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_behind, task_parts
-from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
 
 #: A stand-in for a function or a class in a variable's value. The hash of the code covers it.
 _CODE = "<code>"

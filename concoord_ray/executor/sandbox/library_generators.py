@@ -1,4 +1,4 @@
-"""Seed the shared random generators of libraries (``pickling.random_generators``), such as that of ``numpy.random``.
+"""Seed the shared random generators of libraries (``runtime.random_generators``), such as that of ``numpy.random``.
 
 Their draws cannot be intercepted, so once their module is imported they are seeded before each piece of user code. This
 makes them deterministic across replicas. A generator is identified by its **location**, the name under which it is
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray.executor.sandbox.randomness import Draws
 from concoord_ray.executor.sandbox.unused_seeds import TORCH_STATE_BYTES
-from concoord_ray.runtime.pickling.random_generators import STDLIB_RANDOM, kind_of
+from concoord_ray.runtime.random_generators import STDLIB_RANDOM, kind_of
 
 
 class GeneratorOps(NamedTuple):
@@ -66,7 +66,7 @@ def _seed_torch(generator: Any, seed: bytes) -> None:
         generator.set_state(state)
 
 
-#: By the names that ``pickling.random_generators.kind_of`` returns.
+#: By the names that ``runtime.random_generators.kind_of`` returns.
 _OPS_BY_KIND = {
     "random.Random": GeneratorOps(
         get_state=random.Random.getstate,

@@ -33,7 +33,7 @@ from concoord_ray.executor.sandbox.side_effects import torch_save_patches
 from concoord_ray.executor.sandbox.thread_locks import lock_patches
 from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, IgnoredWarning, Patch, Redirect, check_effects
 from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
-from concoord_ray.runtime.pickling.random_generators import register_shared, well_known
+from concoord_ray.runtime.random_generators import register_shared, well_known
 
 #: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.
 _IMPORTER: Any = importlib._bootstrap

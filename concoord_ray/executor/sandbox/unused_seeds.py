@@ -15,7 +15,7 @@ from typing import Any
 
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.runtime.class_members import find_definition, functions_in
-from concoord_ray.runtime.pickling.random_generators import kind_of, well_known
+from concoord_ray.runtime.random_generators import kind_of, well_known
 
 #: The size of the state of PyTorch's generator, and of the header that has its seed and its position.
 TORCH_STATE_BYTES = 5056

@@ -20,10 +20,11 @@ from __future__ import annotations
 
 import functools
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from itertools import chain
 from typing import Any, TypeVar
 
+from concoord_ray.protocol.checksums import hash_tokens
 from concoord_ray.protocol.commands import encode_plain
 from concoord_ray.runtime.pickling.value_parts import (
     MAX_DEPTH,
@@ -36,9 +37,9 @@ from concoord_ray.runtime.pickling.value_parts import (
     cycle_token,
     items_between,
     plain_token,
-    strong_hash_of,
 )
 from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.seeded_samples import random_index
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
 #: The number of characters of a string that cost one unit of the budget.
@@ -213,25 +214,3 @@ def can_read_in_order(ordered: OrderedDict[Any, Any]) -> bool:
     Iterating over an ``OrderedDict`` hashes its keys, so other keys would run a user's ``__hash__``.
     """
     return are_plain(chain.from_iterable(key if type(key) is tuple else (key,) for key in dict.keys(ordered)))
-
-
-def hash_tokens(tokens: Iterable[bytes]) -> bytes:
-    """Return the digest of tokens: 16 bytes."""
-    return strong_hash_of(b"".join(tokens))
-
-
-def random_index(seed: int, salt: int, size: int) -> int:
-    """Return a pseudo-random index below ``size``, using SplitMix64. Evenly spaced seeds cover all indexes evenly."""
-    mixed = (seed * 0x9E3779B97F4A7C15 + salt * 0xD1B54A32D192ED03) & 0xFFFFFFFFFFFFFFFF
-    mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
-    mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & 0xFFFFFFFFFFFFFFFF
-    return ((mixed ^ (mixed >> 31)) * size) >> 64
-
-
-def rotating_sample(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
-    """Return at most ``limit`` consecutive objects. The seed chooses the start, so all are eventually selected."""
-    if len(objects) <= limit:
-        return list(objects)
-    start = random_index(seed, 0, len(objects))
-    n_wrapped = max(0, start + limit - len(objects))
-    return [*objects[start : start + limit], *objects[:n_wrapped]]

@@ -20,7 +20,6 @@ from __future__ import annotations
 import copyreg
 import enum
 import functools
-import hashlib
 import io
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
@@ -30,9 +29,8 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray.interpreter.cpython.object_fields import has_no_c_fields
-from concoord_ray.protocol.checksums import crc32
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
-from concoord_ray.runtime.pickling import random_generators
+from concoord_ray.runtime import random_generators
 from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
 from concoord_ray.runtime.safe_repr import identity, type_name
 
@@ -343,16 +341,6 @@ def are_short_and_plain(values: Collection[Any]) -> bool:
 def is_long_text(value: Any) -> bool:
     """Return whether a value is a ``str`` or ``bytes`` that is longer than ``SHORT_TEXT``."""
     return (type(value) is str or type(value) is bytes) and len(value) > SHORT_TEXT
-
-
-def checksum_of(memory: Any) -> bytes:
-    """Return a fast checksum. It suffices for comparing replicas, where a collision only hides one divergence."""
-    return crc32(memory).to_bytes(4, "big")
-
-
-def strong_hash_of(memory: Any) -> bytes:
-    """Return a cryptographic hash, for keys and versions, where a collision would give a wrong result."""
-    return hashlib.blake2b(memory, digest_size=16).digest()
 
 
 class LongTexts:

@@ -8,7 +8,7 @@ import numpy as np
 
 from concoord_ray.executor.sandbox.library_generators import LibraryGenerators
 from concoord_ray.executor.sandbox.randomness import Draws
-from concoord_ray.runtime.pickling.random_generators import STDLIB_RANDOM
+from concoord_ray.runtime.random_generators import STDLIB_RANDOM
 
 
 def test_only_new_generators_are_added_and_never_that_of_random() -> None:

@@ -22,7 +22,7 @@ from concoord_ray.roles.replication.repair_backoff import RepairBackoff
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.replication.state_replacement import StateReplacement
 from concoord_ray.roles.replication.unlogged_digests import _DIGEST_BYTES, UnloggedDigests
-from concoord_ray.runtime.pickling.sampled_walk import rotating_sample
+from concoord_ray.runtime.seeded_samples import rotating_sample
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
 

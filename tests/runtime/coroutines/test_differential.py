@@ -18,9 +18,9 @@ import pytest
 
 from concoord_ray.executor.state_machine.effects import bursts
 from concoord_ray.executor.state_machine.effects.execution_recorder import ExecutionRecorder
+from concoord_ray.interpreter.garbage_collector import gc_disabled
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
-from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from concoord_ray.runtime.pickling.user_code.shared_values import SharedValues
 from tests.executor.state_machine.log import calling, error, result
 from tests.runtime.coroutines.data_programs import data_program

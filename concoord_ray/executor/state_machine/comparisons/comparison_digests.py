@@ -24,7 +24,7 @@ from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.runtime.pickling.digests.state_digests import FULL_BUDGET, Sampler, digest_graph
+from concoord_ray.runtime.pickling.digests.state_digests import Sampler, digest_graph
 from concoord_ray.runtime.pickling.user_code.user_code import Code
 
 #: The due objects share the first budget, counted in values, and each gets at least the second.
@@ -46,6 +46,8 @@ _VALUES_PER_NAME = 3
 #: This budget covers all of the counters.
 _COUNTERS_BUDGET = 100
 _BUILTIN_TYPES = PLAIN_TYPES | {list, set, deque, bytearray}
+#: The budget that is logged with the result of ``digest_graph``. Only digests with equal budgets are compared.
+FULL_BUDGET = 1 << 60
 
 
 def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, samples_all: bool) -> None:

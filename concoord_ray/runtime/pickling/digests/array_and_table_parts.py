@@ -19,9 +19,10 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
+from concoord_ray.protocol.checksums import checksum_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
 from concoord_ray.runtime.pickling.function_caches import CommandCache
-from concoord_ray.runtime.pickling.value_parts import Hash, Reader, checksum_of
+from concoord_ray.runtime.pickling.value_parts import Hash, Reader
 from concoord_ray.runtime.safe_repr import type_name
 
 #: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.

@@ -22,11 +22,11 @@ import cloudpickle
 
 from concoord_ray.interpreter.cpython.code_objects import parts_for_fingerprint
 from concoord_ray.interpreter.cpython.variable_uses import NameUses
+from concoord_ray.protocol.checksums import hash_tokens, strong_hash_of
 from concoord_ray.protocol.commands import encode_plain
 from concoord_ray.runtime.packages.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, Items, counts_as, reader_of
-from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
 from concoord_ray.runtime.pickling.value_parts import (
     MAX_DEPTH,
     PLAIN,
@@ -42,7 +42,6 @@ from concoord_ray.runtime.pickling.value_parts import (
     items_between,
     parts_of,
     plain_token,
-    strong_hash_of,
 )
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, is_out_of_memory

@@ -29,7 +29,7 @@ from itertools import chain, compress
 from operator import attrgetter, iconcat, itemgetter, length_hint
 from typing import Any, NamedTuple
 
-from concoord_ray.protocol.checksums import crc32
+from concoord_ray.protocol.checksums import checksum_of, crc32
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import pickles_as_model
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import Items, counts_as
@@ -41,7 +41,6 @@ from concoord_ray.runtime.pickling.value_parts import (
     LongTexts,
     TypeInfo,
     TypeInfos,
-    checksum_of,
     parts_of,
     parts_of_reduction,
     without_caches,

@@ -29,6 +29,8 @@ from typing import Any, NamedTuple, cast
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.interpreter.garbage_collector import gc_disabled
+from concoord_ray.protocol.checksums import checksum_of, hash_tokens
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import (
     REPLICA_READERS,
@@ -37,9 +39,8 @@ from concoord_ray.runtime.pickling.digests.array_and_table_parts import (
     read_small_array,
     reader_of,
 )
-from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from concoord_ray.runtime.pickling.paths import attributes_of
-from concoord_ray.runtime.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, random_index
+from concoord_ray.runtime.pickling.sampled_walk import SampledWalk, can_read_in_order
 from concoord_ray.runtime.pickling.value_parts import (
     PLAIN,
     SHORT_ROW,
@@ -47,7 +48,6 @@ from concoord_ray.runtime.pickling.value_parts import (
     TypeInfo,
     TypeInfos,
     are_short_and_plain,
-    checksum_of,
     describe_type,
     is_attribute_dict,
     members_of_type,
@@ -55,10 +55,9 @@ from concoord_ray.runtime.pickling.value_parts import (
     without_caches,
 )
 from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.seeded_samples import random_index
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, is_out_of_memory
 
-#: The budget that is logged with the result of ``digest_graph``. Only digests with equal budgets are compared.
-FULL_BUDGET = 1 << 60
 #: The fixed cost of reading items of an array, however few, in units of the budget.
 _CUT_COST = 16
 #: The cost of the sampler's steps, in equivalent plain values: entering a container or object, decomposing an object,

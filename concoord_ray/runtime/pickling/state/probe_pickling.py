@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from concoord_ray.interpreter.garbage_collector import gc_disabled
 from concoord_ray.protocol.changes import Change
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo, named
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.packages.installed import is_trusted_module, raised_in
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
-from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
 from concoord_ray.runtime.pickling.paths import (
     came_by_value,
     decorator_error,

@@ -46,11 +46,11 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.outgoing import NOT_BY_RAY_CLIENT
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
+from concoord_ray.runtime import random_generators
 from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.coroutines.source import has_async_code, has_source
 from concoord_ray.runtime.known_tools import is_function_proxy, reduce_function_proxy
 from concoord_ray.runtime.packages.class_names import name_of
-from concoord_ray.runtime.pickling import random_generators
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
     HAS_LAZY_ANNOTATIONS,
     OF_ANNOTATIONS,

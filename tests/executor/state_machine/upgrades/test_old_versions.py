@@ -7,7 +7,7 @@ import weakref
 
 from concoord_ray.config import Config
 from concoord_ray.executor.handler import RequestHandler
-from concoord_ray.runtime.pickling.garbage_collector import gc_disabled
+from concoord_ray.interpreter.garbage_collector import gc_disabled
 from tests.executor.state_machine.log import Log
 
 

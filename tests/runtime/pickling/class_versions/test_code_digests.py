@@ -36,8 +36,8 @@ from concoord_ray.objects import Condition, Lock, Queue
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty
-from concoord_ray.runtime.pickling.sampled_walk import random_index
 from concoord_ray.runtime.pickling.value_parts import MAX_DEPTH, MAX_SCAN_ITEMS
+from concoord_ray.runtime.seeded_samples import random_index
 from tests.executor.state_machine.log import Client, Handle, Log, calling
 
 BUDGET = 100_000
