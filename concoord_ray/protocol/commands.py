@@ -409,7 +409,7 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     constructed: tuple[str, ...] = ()
     #: The names of ``classes``, as "module:Class".
     class_names: tuple[str, ...] = ()
-    #: Whether to upgrade even if that would break the object; see ``upgrades.upgrade_checks``.
+    #: Whether to upgrade even if that would break the object; see ``groups.upgrade_checks``.
     skips_checks: bool = False
     #: Whether this is a dry run.
     is_dry_run: bool = False

@@ -2,5 +2,6 @@
 
 ``group_data`` writes and reads the data, with ``group_picklers``, and ``cache_sweep`` evicts what would make that fail.
 ``plain_objects`` does so for many small objects at once. ``class_replacement`` reads data with other classes, for an
-upgrade. ``records`` is all that these modules know of the state machine.
+upgrade, with the ``cached_results`` that still hold, and ``upgrade_checks`` finds what that would break.
+``records`` is all that these modules know of the state machine.
 """

@@ -28,6 +28,7 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import received_
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import (
     constructor_fields,
     defaults_of,
+    has_fixed_layout,
     is_same,
     known_fields,
 )
@@ -62,6 +63,11 @@ class Before(NamedTuple):
     cls: type | None
     attributes: frozenset[str]
 
+    @classmethod
+    def of(cls, old_class: type | None, instance: Any) -> Before:
+        """Describe an object's copy, on which ``migrate`` has yet to run."""
+        return cls(old_class, _instance_attributes(instance))
+
 
 class _EditedFields:
     """The attributes that a new version of a class adds to its constructor, and those that it removes."""
@@ -81,7 +87,7 @@ class _EditedFields:
         if not self.removed or name not in self._defaults:
             return False
         default = self._defaults[name]
-        left = [vars(instance)[old] for old in self.removed if old in instance_attributes(instance)]
+        left = [vars(instance)[old] for old in self.removed if old in _instance_attributes(instance)]
         return any(not is_same(value, default) for value in left) and is_same(getattr(instance, name), default)
 
 
@@ -95,8 +101,8 @@ def _with_added_fields(rebuild: Rebuild) -> list[_EditedFields]:
     return [change for change in changes if change.added]
 
 
-def refuse_if_field_is_missing(rebuild: Rebuild, error: Exception) -> None:
-    """Raise UpgradeRefused if the error of loading a copy names a new field that has no default."""
+def refuse_misfit(rebuild: Rebuild, new: Code, error: AttributeError | TypeError) -> None:
+    """Raise UpgradeRefused if loading a copy has failed because of a new field without a default, or of new slots."""
     for change in _with_added_fields(rebuild):
         required = [name for name in change.added if name not in defaults_of(change.cls)]
         if change.cls.__name__ in str(error) and any(repr(name) in str(error) for name in required):
@@ -105,6 +111,13 @@ def refuse_if_field_is_missing(rebuild: Rebuild, error: Exception) -> None:
                 f"fields. Nothing has changed. Named tuples, and the keys of dicts and sets, are built before migrate "
                 f"runs, so give each new field a constant default."
             ) from error
+    if not isinstance(error, TypeError) and any(map(has_fixed_layout, new.names.values())):
+        raise UpgradeRefused(
+            f"A stored value does not fit into the slots of its new class: {error}. Nothing has changed. Values "
+            f"are loaded before migrate runs. So keep an old slot until migrate has moved its value to the new "
+            f"one, and deleted the old. To add slots to a class, give it another name, and convert its values in "
+            f"migrate."
+        ) from error
 
 
 class Checks:
@@ -131,7 +144,7 @@ class Checks:
 
     def check_attributes(self, instance: Any, before: Before, load_old_class: Callable[[], type | None]) -> None:
         """Record the attributes that the new constructor would have given to an object, and that it is missing."""
-        attributes = instance_attributes(instance)
+        attributes = _instance_attributes(instance)
         self._added |= attributes - before.attributes
         if attributes.issuperset(self._constructed):  # The usual case, in which the old class need not be loaded.
             return
@@ -339,7 +352,7 @@ def _explain_move(old: type, new: type, missing: Sequence[str]) -> str:
     )
 
 
-def instance_attributes(instance: Any) -> frozenset[str]:
+def _instance_attributes(instance: Any) -> frozenset[str]:
     """Return the names in an instance's ``__dict__``."""
     return frozenset(object.__getattribute__(instance, "__dict__") if type(instance).__dictoffset__ else ())
 
