@@ -25,8 +25,8 @@ from msgspec.structs import replace
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Group, Record
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.runtime.pickling.groups.group_picklers import CodeReferences
-from concoord_ray.runtime.pickling.groups.plain_objects import load_plain, split_plain, write_plain
+from concoord_ray.runtime.pickling.groups.group_data import Writer
+from concoord_ray.runtime.pickling.groups.plain_objects import load_plain, split_plain
 from concoord_ray.runtime.pickling.user_code.user_code import Code
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
@@ -96,13 +96,13 @@ def restore_pack(first: Group, members: Iterable[Member], data: ChunkedBytes) ->
 # Writing.
 
 
-def write_packs(groups: Iterable[Group], references: CodeReferences) -> Iterator[Pack]:
+def write_packs(groups: Iterable[Group], writer: Writer) -> Iterator[Pack]:
     """Yield packs of the groups that are alike and plain. Sessions and timers must not refer into any of the groups."""
     for records in _find_alike(groups):
         if len(records) < _MIN_GROUPS:
             continue
         # Whatever fails here fails again when the groups are written individually, and is then reported.
-        if written := call_or_empty(write_plain, records, records[0].group.codes, references):
+        if written := call_or_empty(writer.write_plain, records, records[0].group.codes):
             yield Pack(*written)
 
 

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import io
 import marshal
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from types import CellType, CodeType
 from typing import Any, NamedTuple, TypeVar
@@ -58,6 +58,7 @@ from concoord_ray.runtime.pickling.groups.group_picklers import (
     saving,
     supplied,
 )
+from concoord_ray.runtime.pickling.groups.plain_objects import WrittenPack, write_plain
 from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import check_keys, correct
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import fill
@@ -75,6 +76,7 @@ from concoord_ray.runtime.stack_and_memory_limits import deep_stack
 _SMALL_BYTES = 64 << 10
 
 _T = TypeVar("_T")
+_R = TypeVar("_R", bound=RecordView)
 
 
 class Loaded(NamedTuple):
@@ -147,6 +149,10 @@ class Writer:
             raise  # The process is at fault, and not this group.
         except BaseException as error:  # User code may raise anything.
             raise snapshot_failure(error, _instances(group), _timers(group, targets)) from error
+
+    def write_plain(self, records: list[_R], codes: tuple[Code, ...]) -> WrittenPack[_R] | None:
+        """Pickle together the plain ones among objects that have the same ``codes``; see ``plain_objects``."""
+        return write_plain(records, codes, self.references)
 
     def reached_from(self, group: GroupView, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
         """Return all that can be reached from the objects ``roots`` and from ``targets``.
@@ -236,14 +242,17 @@ class Writer:
                 copies[name] = bytes(self._with_sweep_retry(partial(pickler.write, user, parts.values[name]), user))
         return copies
 
-    def write_code(
-        self, code: Code, user: GroupView, is_of_group: Callable[[Any], bool], *, drops: bool = False
-    ) -> StoredCode:
+    def write_code(self, code: Code, user: GroupView, instances: Container[int], *, drops: bool = False) -> StoredCode:
         """Return a ``Code`` as a snapshot stores it. Call this after the data of all groups are written.
 
-        Raises SnapshotFailed, which blames ``user``, a group that uses the code. Code must not refer to object state,
-        which ``is_of_group`` recognizes, since a restore would turn such a reference into a separate copy.
+        Raises SnapshotFailed, which blames ``user``, a group that uses the code. Code must not refer to a replicated
+        object, whose identities are in ``instances``, nor to its lock, task or pending future. Those are pickled with
+        their group, so a restore would turn such a reference into a separate copy.
         """
+
+        def is_of_group(obj: Any) -> bool:
+            return identity(obj) in instances or is_state(obj)
+
         if code.cls is None:
             return code.stored
         mark(user.first_id, "__getstate__", FaultKind.PICKLING)

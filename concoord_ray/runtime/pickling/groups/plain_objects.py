@@ -38,7 +38,7 @@ from concoord_ray.runtime.stack_and_memory_limits import deep_stack
 
 _R = TypeVar("_R", bound=RecordView)
 #: The objects in a pack, their pickles, and the size of each pickle.
-_Written = tuple[list[_R], ChunkedBytes, list[int]]
+WrittenPack = tuple[list[_R], ChunkedBytes, list[int]]
 
 #: If none of this many objects is plain, the others are not tried.
 _SAMPLE = 8
@@ -59,7 +59,7 @@ class _Unopened:
     """A stand-in class that receives an instance's attributes when the real class is not loaded."""
 
 
-def write_plain(records: list[_R], codes: tuple[Code, ...], references: CodeReferences) -> _Written[_R] | None:
+def write_plain(records: list[_R], codes: tuple[Code, ...], references: CodeReferences) -> WrittenPack[_R] | None:
     """Pickle the plain ones among objects that have the same ``codes``. Try all at once before filtering."""
     first = records[0]
     mark(first.info.object_id, "__getstate__", FaultKind.PICKLING)
@@ -170,7 +170,7 @@ class _PlainPickler(pickle.Pickler):
             sizes.append(len(file.data) - before)
         return bytes(file.data), sizes
 
-    def write_pack(self, exports: dict[int, Any], records: list[_R]) -> _Written[_R] | None:
+    def write_pack(self, exports: dict[int, Any], records: list[_R]) -> WrittenPack[_R] | None:
         """Return a pack of all these objects, or None unless all are plain, and refer to none of the ``exports``."""
         instances = [record.instance for record in records]
         try:

@@ -38,12 +38,14 @@ from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.pickling.values.unpickling import Factories, Unpickler
 from concoord_ray.runtime.pickling.values.values import SENT_WITH_CLASS
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
-from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
+from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, is_out_of_memory
 
 _OURS = __name__.partition(".")[0] + "."
 #: The maximum depth of the search for a part that cannot be unpickled, and the maximum number of parts per level.
 _SEARCHED_LEVELS = 5
 _SEARCHED_PARTS = 200
+#: How much of a cached result is pickled, to find out whether a snapshot can hold it.
+_PROBE_BYTES = 1 << 16
 
 
 def snapshot_failure(
@@ -261,6 +263,17 @@ def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
     except _TooLarge:
         return None
     return len(file)
+
+
+def is_savable(value: Any, owner: Any) -> bool:
+    """Return whether a snapshot can hold a value of the object ``owner``. Only the first ``_PROBE_BYTES`` are tried."""
+    try:
+        size_of(value, by_identity([owner]), _PROBE_BYTES)
+    except Exception as error:  # User code may raise anything.
+        if is_out_of_memory(error):
+            raise
+        return is_too_deep(error)  # Snapshots are taken with a deeper stack than this call has.
+    return True
 
 
 def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:

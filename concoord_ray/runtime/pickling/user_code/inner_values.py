@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from enum import Enum
 from functools import partial
-from itertools import count, islice
+from itertools import chain, count, islice
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from weakref import ReferenceType, WeakSet
@@ -23,6 +23,7 @@ from concoord_ray.runtime.coroutines.contexts import default_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import received_version
 from concoord_ray.runtime.pickling.paths import attributes_of
 from concoord_ray.runtime.pickling.python_types.aliasing import memory_owner
+from concoord_ray.runtime.pickling.python_types.context_variables import belongs_to_code, search_libraries
 from concoord_ray.runtime.pickling.python_types.corrections import dict_getter, shared_dict
 from concoord_ray.runtime.pickling.python_types.weak_references import object_of
 from concoord_ray.runtime.pickling.value_parts import PLAIN, are_plain
@@ -37,6 +38,8 @@ _PLAIN_PER_VALUE = 8
 UNORDERED = "{?}"
 _BUILTIN = frozenset({dict, list, tuple, set, frozenset})
 _PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
+#: The search for a context variable visits about this many values of each attribute.
+_SEARCHED_VALUES = 40
 
 
 class Location(NamedTuple):
@@ -184,3 +187,12 @@ def _fixed_parts_of(holder: Any) -> Iterable[Any]:
     if kind is partial:
         return holder.func, holder.args, holder.keywords
     return (holder.__self__,) if kind in (MethodType, BuiltinMethodType) else ()
+
+
+def keeps_identity(variable: ContextVar[Any], attributes: dict[str, Any]) -> bool:
+    """Return whether a context variable keeps its identity across a snapshot: it is in the code or the attributes."""
+    inside = (location.value for value in attributes.values() for location in locations_in(value, _SEARCHED_VALUES))
+    if belongs_to_code(variable) or any(value is variable for value in chain(attributes.values(), inside)):
+        return True
+    search_libraries()
+    return belongs_to_code(variable)
