@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator
-from functools import partial
 from typing import Any
 
 from concoord_ray.executor.state_machine.core.replies import Answer
@@ -12,17 +11,13 @@ from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import no_such_id
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
-from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import OTHER_LIMIT, ListVersions, encode_message, named
 from concoord_ray.protocol.deployments import OWN_CLASS, HeldClass, ObjectVersions
-from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import TimedNotice
 from concoord_ray.runtime.packages.installed import package_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, received_version
-from concoord_ray.runtime.pickling.state.probe_pickling import instances_in
-from concoord_ray.runtime.pickling.state.state import StatePickler
-from concoord_ray.runtime.pickling.user_code.user_code import Code, hash_as_imported
-from concoord_ray.runtime.pickling.values.opaque_values import OpaqueClass, has_opaque_classes
+from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES
+from concoord_ray.runtime.pickling.state.probe_pickling import opaque_classes_in
+from concoord_ray.runtime.pickling.user_code.user_code import Code
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The status shows the releases of this many objects.
@@ -37,7 +32,7 @@ def list_versions(state: ReplicatedState, command: ListVersions) -> bytes | Answ
     if record is None:
         return no_such_id(command.object_id)
     # For each part, a function for each version that returns its pickle.
-    held: dict[str, dict[bytes, Any]] = {OWN_CLASS: {record.info.about.class_id: partial(_pickled, record.code.cls)}}
+    held: dict[str, dict[bytes, Any]] = {OWN_CLASS: {record.info.about.class_id: record.code.pickle_class}}
     stored = _stored_classes(state, record, is_quick=command.is_quick) if command.with_stored else ()
     for name, class_id, pickled in stored:
         held.setdefault(name, {}).setdefault(class_id[:ID_BYTES], pickled)
@@ -48,7 +43,7 @@ def list_versions(state: ReplicatedState, command: ListVersions) -> bytes | Answ
         ]
         for name, versions in held.items()
     }
-    imported = "" if record.code.cls is None else hash_as_imported(record.code.cls)
+    imported = record.code.imported_hash()
     return encode_message(
         ObjectVersions(
             current=record.current_fingerprints(),
@@ -90,26 +85,13 @@ def _classes_in(codes: Iterable[Code], seen: set[str]) -> Iterator[_StoredClass]
     Of several versions of a class, only the first is listed, since arriving values are converted to it.
     """
     for code in codes:
-        if code.cls is None and code.stored.full_name not in seen:
-            yield code.stored.full_name, code.id, bytes
-        for name, cls in code.names.items():
-            if name not in seen and (version := received_version(cls)) is not None:
-                yield name, version.id, partial(_pickled, cls)
+        yield from code.list_classes(seen)
         seen.update((code.stored.full_name, *code.names))
 
 
 def _opaque_classes(record: Record, seen: set[str]) -> Iterator[_StoredClass]:
     """Search a container's values, which it keeps as bytes. Recording their classes would slow down its calls."""
-    if record.info.about.stores and record.is_usable and has_opaque_classes():
-        mark(record.info.object_id, "__getstate__")
-        for opaque in instances_in([record.instance], {OpaqueClass}):
+    if record.info.about.stores and record.is_usable:
+        for opaque in opaque_classes_in(record.instance, record.info.object_id):
             if opaque.version.full_name and opaque.version.full_name not in seen:
                 yield opaque.version.full_name, opaque.version.id, opaque.pickled
-
-
-def _pickled(cls: type | None) -> bytes:
-    if cls is None or received_version(cls) is None:
-        return b""
-    file = ChunkedBytes()
-    StatePickler(file).dump(cls)
-    return bytes(file)

@@ -22,6 +22,7 @@ from concoord_ray.interpreter.garbage_collector import gc_disabled
 from concoord_ray.protocol.changes import Change
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo, named
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.packages.installed import is_trusted_module, raised_in
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
@@ -35,6 +36,7 @@ from concoord_ray.runtime.pickling.paths import (
 from concoord_ray.runtime.pickling.state.state import PYTHON_METHODS, Reduce, StatePickler
 from concoord_ray.runtime.pickling.value_parts import PLAIN
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
+from concoord_ray.runtime.pickling.values.opaque_values import OpaqueClass, has_opaque_classes
 from concoord_ray.runtime.pickling.values.unpickling import Factories, Unpickler
 from concoord_ray.runtime.pickling.values.values import SENT_WITH_CLASS
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
@@ -303,6 +305,14 @@ def instances_in(roots: Iterable[Any], classes: Container[type]) -> list[Any]:
     for root in roots:
         call_or_empty(pickler.dump, root)
     return found
+
+
+def opaque_classes_in(instance: Any, object_id: int) -> list[OpaqueClass]:
+    """Return the classes of a container's opaque values. A fault in the search is blamed on that container."""
+    if not has_opaque_classes():
+        return []
+    mark(object_id, "__getstate__")
+    return instances_in([instance], {OpaqueClass})
 
 
 def is_too_deep(error: BaseException | None) -> bool:

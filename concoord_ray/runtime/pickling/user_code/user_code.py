@@ -15,7 +15,8 @@ from __future__ import annotations
 import io
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -201,6 +202,22 @@ class Code:
         local = [(LOCAL + name_of(cls), cls) for cls in self.classes.values() if not version_of(cls).full_name]
         counts = Counter(name for name, _ in local)
         return {**self.names, **{name: cls for name, cls in local if counts[name] == 1}}
+
+    def pickle_class(self) -> bytes:
+        """Pickle the class as it is now, for a caller to compare. Empty unless it came by value and is loaded."""
+        return _pickled(self.cls)
+
+    def list_classes(self, skipped: Collection[str]) -> Iterator[tuple[str, bytes, Callable[[], bytes]]]:
+        """Yield the name and version id of each class that is not ``skipped``, and a function that pickles it."""
+        if self.cls is None and self.stored.full_name not in skipped:
+            yield self.stored.full_name, self.id, bytes
+        for name, cls in self.names.items():
+            if name not in skipped and (version := received_version(cls)) is not None:
+                yield name, version.id, partial(_pickled, cls)
+
+    def imported_hash(self) -> str:
+        """Return the hash that the package of a library's class had when this process loaded it; else ""."""
+        return "" if self.cls is None else hash_as_imported(self.cls)
 
     def find_exports(self, slot: int | None = None) -> Exports:
         """Search the loaded code for all that pickled data may refer to. ``slot`` is that of their snapshot, if any."""
@@ -398,3 +415,11 @@ def hash_as_imported(cls: type) -> str:
     if base not in _as_imported:
         _as_imported[base] = hash_installed(base)
     return _as_imported[base]
+
+
+def _pickled(cls: type | None) -> bytes:
+    if cls is None or received_version(cls) is None:
+        return b""
+    file = ChunkedBytes()
+    StatePickler(file).dump(cls)
+    return bytes(file)
