@@ -21,6 +21,7 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import current, executing
 from concoord_ray.runtime.methods import stored_shapes
+from concoord_ray.runtime.pickling.value_changes import has_changed
 from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
 from concoord_ray.runtime.pickling.values.values import builtin_pickle
 
@@ -62,7 +63,7 @@ def altered(value: Any, function: Callable[[Any], Any]) -> Any:
     if result is None and type(value) not in PLAIN_TYPES and is_guarded():
         # ``roles.add(role)`` changes nothing if the role is there, but is as wrong.
         is_in_place = type(function) is FunctionType and only_changes_argument(function.__code__)
-        if is_in_place or _has_changed(argument, value):
+        if is_in_place or has_changed(argument, value):
             raise TypeError(
                 f"The function changes its {type(value).__name__} in place and returns None, which would become the "
                 f"new value. Nothing has changed. Return the value, as in 'lambda roles: roles.append(role) or roles'."
@@ -97,7 +98,7 @@ class LendsValues(Watchable[K, V]):
     def _record_if_changed(self, key: K, before: V) -> None:
         """Tell the watchers if the value of a key differs from ``before``, a copy that the history then owns."""
         stored = self._stored_value(key)
-        if self._history is None or stored is ABSENT or not _has_changed(opened(stored), before):
+        if self._history is None or stored is ABSENT or not has_changed(opened(stored), before):
             return
         self._history.replace_value(stored, before)
         self._history.add(key, stored)
@@ -143,9 +144,3 @@ class LendsValues(Watchable[K, V]):
             del self._lent_values
         for key, before in copies.items():
             self._record_if_changed(key, before)
-
-
-def _has_changed(value: Any, before: Any) -> bool:
-    from concoord_ray.runtime.pickling.value_changes import has_changed  # noqa: PLC0415  # Slow to import.
-
-    return has_changed(value, before)

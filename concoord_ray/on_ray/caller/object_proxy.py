@@ -30,7 +30,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.runtime.class_members import find_definition
 from concoord_ray.runtime.lost_changes import refuse_lost_change
-from concoord_ray.runtime.pickling.changed_arguments import ArgumentsBefore, deliver_changes
+from concoord_ray.runtime.pickling.changed_arguments import ArgumentsBefore
 from concoord_ray.runtime.pickling.references import proxy_of
 
 _ARITHMETIC = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
@@ -220,7 +220,7 @@ def _call(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -
         _refuse_partial_drain(proxy_object, name)
     method, args, kwargs, before = _prepare(proxy_object, name, args, kwargs)
     with _as_self(proxy_object):
-        result = deliver_changes(method(*args, **kwargs), before, name)
+        result = before.apply_changes(method(*args, **kwargs), name)
     if type(result) not in PLAIN_TYPES:
         refuse_lost_change(result, name)
     return _restore_sentinel(result, args, kwargs)
@@ -229,7 +229,7 @@ def _call(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -
 async def _call_async(proxy_object: _ObjectProxy, name: str, /, *args: Any, **kwargs: Any) -> Any:
     method, args, kwargs, before = _prepare(proxy_object, name, args, kwargs)
     with _as_self(proxy_object):
-        result = deliver_changes(await method.aio(*args, **kwargs), before, name)
+        result = before.apply_changes(await method.aio(*args, **kwargs), name)
     if type(result) not in PLAIN_TYPES:
         refuse_lost_change(result, AWAITED)
     return _restore_sentinel(result, args, kwargs)

@@ -101,6 +101,17 @@ class ArgumentsBefore:
                 return result
         return _with_changes(result, self.nodes())
 
+    def with_changes_when_awaited(self, coroutine: Any) -> Any:
+        """Return a coroutine that returns ``with_changes`` of an async method's result."""
+        return awaited_with_changes(coroutine, self.nodes())
+
+    def apply_changes(self, reply: Any, method: str) -> Any:
+        """Apply the changes in a reply to the caller's arguments, and return the method's result.
+
+        Raises TypeError, after applying all others, if a change cannot be applied.
+        """
+        return _deliver_changes(reply, self, method) if type(reply) is ChangedArguments else reply
+
 
 def _nodes_of(root: list[Any], *, hashes_leaves: bool) -> list[Node]:
     """List the nodes of a call's arguments, each after its parent. Empty if no argument can change."""
@@ -138,13 +149,7 @@ async def awaited_with_changes(coroutine: Any, nodes: list[Node]) -> Any:
     return _with_changes(await coroutine, nodes)
 
 
-def deliver_changes(reply: Any, arguments: ArgumentsBefore, method: str) -> Any:
-    """Apply the changes in a reply to the caller's ``arguments``, and return the method's result.
-
-    Raises TypeError, after applying all others, if a change cannot be applied.
-    """
-    if type(reply) is not ChangedArguments:
-        return reply
+def _deliver_changes(reply: ChangedArguments, arguments: ArgumentsBefore, method: str) -> Any:
     sent_parts: dict[int, Any] = {identity(value): parts for _, _, value, parts in arguments.nodes()}
     originals = _originals_of(reply, sent_parts)
     # A node that the caller lacks was made by unpickling. No change to it is missed, but it may become a new part.
