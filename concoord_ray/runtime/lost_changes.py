@@ -53,8 +53,14 @@ def refuse_lost_change(result: Any, origin: str, methods: Iterable[str] = ()) ->
             _sites.clear()
         site = _sites[key] = frame.f_code, dropped_change(frame.f_code, frame.f_lasti)
     _, found = site
-    if found is not None and found[0] == origin and _changes_only_copy(result, found[1]):
-        raise TypeError(_explanation(found[1], methods))
+    if found is not None and found[0] == origin:
+        refuse_change_of_copy(result, found[1], methods)
+
+
+def refuse_change_of_copy(result: Any, change: Mutation, methods: Iterable[str] | None) -> None:
+    """Raise TypeError if a change affects only ``result``. ``methods`` are those of the object, or None if unknown."""
+    if _changes_only_copy(result, change):
+        raise TypeError(_explanation(change, methods))
 
 
 def _changes_only_copy(result: Any, change: Mutation) -> bool:
@@ -131,7 +137,7 @@ def _is_record(value: Any, attribute: str) -> bool:
     return bool(is_copy and is_plain and (member in _FIELDS or not hasattr(member, "__set__")))
 
 
-def _explanation(change: Mutation, methods: Iterable[str]) -> str:
+def _explanation(change: Mutation, methods: Iterable[str] | None) -> str:
     shown = {ITEM: "[...]", CREATED_ITEM: ".setdefault(...)"}
     part = "value" + "".join(shown.get(step, f".{step}") for step in change.path)
     statement = {
@@ -139,11 +145,13 @@ def _explanation(change: Mutation, methods: Iterable[str]) -> str:
         "__delitem__": f"del {part}[...]",
         "__setattr__": f"{part}.{change.attribute} = ...",
     }.get(change.method, f"{part}.{change.method}(...)")
-    if "alter_and_get" in methods:
+    function = f"'def change(value): {statement}; return value'"
+    advice = f"Write '{statement}' in a method of the replicated class, or of a subclass."
+    if methods is None:
+        advice += f" For a Map or an AtomicReference, pass {function} to alter_and_get."
+    elif "alter_and_get" in methods:
         key = "key, " if "put_if_absent" in methods else ""
-        advice = f"Write 'def change(value): {statement}; return value', and call alter_and_get({key}change)."
-    else:
-        advice = f"Write '{statement}' in a method of the replicated class, or of a subclass."
+        advice = f"Write {function}, and call alter_and_get({key}change)."
     return (
         f"This line changes a copy of a replicated object's value and drops it, so the change would be lost. {advice} "
         f"If no other process writes the value, you can also read it, change it, and assign it back."

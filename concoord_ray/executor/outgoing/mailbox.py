@@ -115,6 +115,9 @@ class CallRef(Ref):
 
     _IF_UNREADABLE = "The called method has run, so a retry would run it again."
 
+    #: For ``coroutines.changed_results``.
+    concoord_returns_copy = True
+
     source: Any
     seq = 0
     #: Whether cancelling the last await of the ref also cancels the call.

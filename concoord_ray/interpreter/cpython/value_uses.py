@@ -96,6 +96,14 @@ def dropped_change(code: CodeType, offset: int) -> tuple[str, Mutation] | None:
     return origin, change
 
 
+def dropped_changes_of_attributes(code: CodeType, prefix: str) -> Iterator[tuple[str, Mutation]]:
+    """Yield the ``dropped_change`` of each read of an attribute whose name begins with ``prefix``."""
+    for step in _read(code).steps:
+        is_wanted = step.opname == "LOAD_ATTR" and step.argval.startswith(prefix)
+        if is_wanted and (found := dropped_change(code, step.offset)) is not None:
+            yield found
+
+
 def is_statement(code: CodeType, offset: int, function: str) -> bool:
     """Return whether the instruction at ``offset`` calls ``function`` as a statement, which ignores the result."""
     read = _read(code)

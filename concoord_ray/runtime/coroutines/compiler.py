@@ -43,6 +43,7 @@ from types import CellType, CodeType
 from typing import Any, NamedTuple
 
 from concoord_ray.interpreter.cpython.code_objects import nested_code
+from concoord_ray.runtime.coroutines.changed_results import Change, dropped_changes, name_of
 from concoord_ray.runtime.coroutines.source import SCOPES, AsyncSource, FunctionNode, compile_inside, has_source
 from concoord_ray.runtime.coroutines.syntax import (
     COMPREHENSIONS,
@@ -130,7 +131,7 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
     resumable_results = ResumableResults(function)  # Finds the calls whose generators may have to survive an await.
     rewriter = ForClosure(function)  # Adapts the body to a function whose variables are all nonlocal cells.
     rewriter.generic_visit(function)
-    compiler = _Statements(function, guards_loops=guards_loops)
+    compiler = _Statements(function, dropped_changes(source), guards_loops=guards_loops)
     step = step_function("step", compiler.block(function.body), variables, rewriter.globals, function)
     # These two passes come last, so that they do not affect the numbering.
     resumable_results.generic_visit(step)
@@ -304,8 +305,9 @@ class _Emitter:
 class _Expressions(_Emitter):
     """Hoists the awaits out of expressions, preserving the order of evaluation."""
 
-    def __init__(self, function: FunctionNode) -> None:
+    def __init__(self, function: FunctionNode, changes: dict[str, Change]) -> None:
         super().__init__(function)
+        self._dropped_changes = changes
         #: For the outermost loop of each comprehension: the keys of its variables in ``Frame.cells``.
         self.comprehension_loops: dict[ast.AST, dict[str, str]] = {}
         #: The merged keys of all comprehensions that enclose the current statement.
@@ -347,7 +349,9 @@ class _Expressions(_Emitter):
         with self._saved_value_scope():
             operand = self._value(node.value)
         if isinstance(node, ast.Await):
-            return self._emit_await("begin(OPERAND)", "resume()", operand, node)
+            change = self._dropped_changes.get(name_of(node))
+            awaitable = "OPERAND" if change is None else f"our_support.guarded(OPERAND, {change!r})"
+            return self._emit_await(f"begin({awaitable})", "resume()", operand, node)
         if isinstance(node, ast.Yield):
             return self._emit_await("begin_yield(OPERAND)", "resume()", operand, node)
         iterator = self._save(expression("our_support.resumable([our_support.iter(ITEMS)])", node, ITEMS=operand))
@@ -443,9 +447,9 @@ class _Expressions(_Emitter):
 class _Statements(_Expressions):
     """Compiles statements. The method ``_compile_for`` handles an ``ast.For`` with an await in it, and so on."""
 
-    def __init__(self, function: FunctionNode, *, guards_loops: bool) -> None:
+    def __init__(self, function: FunctionNode, changes: dict[str, Change], *, guards_loops: bool) -> None:
         """Without ``guards_loops``, a loop that exits by an exception retains its iterator until it next suspends."""
-        super().__init__(function)
+        super().__init__(function, changes)
         self._guards_loops = guards_loops
 
     def block(self, body: Sequence[ast.stmt]) -> list[Any]:

@@ -29,6 +29,7 @@ from typing import Any, NoReturn
 from concoord_ray.interpreter.cpython.code_objects import YIELDS, can_suspend
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.coroutines import asyncio_private
+from concoord_ray.runtime.coroutines.changed_results import guarded
 from concoord_ray.runtime.coroutines.compiler import AwaitSite, Program, bare_yields, program_for
 from concoord_ray.runtime.coroutines.contexts import as_user_variable
 from concoord_ray.runtime.coroutines.generators import AsyncGenerator, Generator, UntilYield, Yield, next_or_default
@@ -543,6 +544,7 @@ class _Support:
     aiter = builtins.aiter
     iter = builtins.iter
     exc_info = sys.exc_info
+    guarded = staticmethod(guarded)
     resumable = staticmethod(resumable)
     resumable_unless_plain = staticmethod(_resumable_unless_plain)
 
