@@ -124,8 +124,6 @@ class CallRef(Ref):
     ends_with_await = False
     #: Whether an error is raised directly, as by ``.aio()``, and not wrapped in one of Ray's errors.
     is_direct = False
-    #: Whether the call acquires something outside of a block, and becomes ``Mailbox.undoable`` when it is awaited.
-    is_acquire = False
     #: Whether the ref has a result that no code has seen, and that a ``Cancel`` can still undo.
     is_unclaimed = False
     #: What has arrived so far of a result that comes in pieces.
@@ -138,47 +136,52 @@ class CallRef(Ref):
             future.add_done_callback(self.cancel_if_given_up, context=Context())
         if self.is_acquire and self.outcome is None:
             self.source.undo_if_unread(self)
-        self._claim()
+        self.claim()
         return future
 
     as_future = concoord_future = future
 
     @override
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        self._claim()
+        self.claim()
         super().add_done_callback(callback)
 
     @override
     def done(self) -> Any:
-        self._claim()
+        self.claim()
         return super().done()
 
     @override
     def result(self) -> Any:
-        self._claim()
+        self.claim()
         return super().result()
 
     @override
     def exception(self) -> Any:
-        self._claim()
+        self.claim()
         return super().exception()
 
-    def _claim(self) -> None:
+    def claim(self) -> None:
+        """Make the grant final, because some code has looked at the result."""
         if self.is_unclaimed and not isinstance(current().effects, ReadOnlyEffects):  # A read may run on one replica.
             self.source.claim(self)
 
     def settle_unclaimed(self, result: RefResult) -> None:
         """Set the result of an acquire. Claim it if some code will see it, or once a ``gather`` has returned it."""
         pending = [future for future in self._waiting if not future.done()]
-        # Only the shared future is private. Code may read any other future without the ref's knowledge.
-        readers = [future for future in pending if future is not self._shared or future.wakes_other_than(self)]
+        # Python 3.10's ``asyncio.wait`` returns futures in place of refs. Any other future is kept in order to be read.
+        left = [future for future in pending if future is self._shared or future.was_left]
+        readers = [future for future in pending if future not in left or future.wakes_other_than(self)]
         gathered = self._gather_behind(readers[0]) if len(readers) == 1 else None
         self.is_unclaimed = True
         self.settle(result)
+        for future in left:
+            if future is not self._shared:  # Only the ref reads that one, and a cycle would hide that it was dropped.
+                future.unclaimed = self
         if gathered is not None:
             gathered.add_done_callback(self.claim_if_gathered, context=Context())
         elif readers:
-            self._claim()
+            self.claim()
 
     def _gather_behind(self, future: Any) -> Any:
         """Return the ``gather`` that alone reads this future of the ref, or the task of its ``.aio()``; or None."""
@@ -191,7 +194,7 @@ class CallRef(Ref):
     def claim_if_gathered(self, gathered: Any) -> None:
         """Claim the result, or give it back if its ``gather`` has failed or was cancelled, and so has discarded it."""
         if not gathered.cancelled() and coroutines.state_of(gathered).exception is None:
-            self._claim()
+            self.claim()
         elif self.is_unclaimed and (self.is_direct or _is_builtin(self.source.calls[self.seq].handle)):
             self.discard_futures()
             self.source.give_back(self, _NOT_GATHERED)  # A user's method may have no grant to undo, so its ref stays.

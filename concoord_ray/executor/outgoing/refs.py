@@ -78,6 +78,8 @@ class Ref(ReplicatedRef):
         "starter",
     )
     _IF_UNREADABLE = "Return plain data, or pass the ref on without awaiting it."
+    #: Whether the call acquires something outside of a block, and becomes ``Mailbox.undoable`` when it is awaited.
+    is_acquire = False
 
     def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
         """Create an unresolved ref. ``settle`` later gives it a result, and wakes its awaits."""
@@ -145,7 +147,7 @@ class Ref(ReplicatedRef):
         call = current()
         if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
             return call.effects.outbox_of(call.object_id).fetch(self).future()
-        future = call.effects.tasks_of(call.object_id).create_future()
+        future = call.effects.tasks_of(call.object_id).create_future(is_acquire=self.is_acquire)
         if self.outcome is not None:
             self._resolve(future)
             return future

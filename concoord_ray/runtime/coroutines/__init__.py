@@ -132,7 +132,8 @@ def is_task_or_pending_future(value: Any) -> bool:
     asyncio = sys.modules.get("asyncio")
     if asyncio is None or not issubclass(type(value), (asyncio.Future, sys.modules["_asyncio"].Future)):
         return False
-    return isinstance(value, asyncio.Task) or not value.done()
+    base = importlib.import_module(f"{__name__}.asyncio_private").base_of(type(value))
+    return isinstance(value, asyncio.Task) or not base.done(value)  # An override may claim the result.
 
 
 def reducer_of(value: Any) -> Any:

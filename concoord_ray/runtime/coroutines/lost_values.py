@@ -41,7 +41,7 @@ def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
         return _drop_iterated(holder, is_unpicklable)
     if not issubclass(kind, asyncio_private.FUTURES) or holder.get_loop() is not LOOP:
         return ""
-    if holder.done():
+    if asyncio_private.base_of(kind).done(holder):  # An override may take the call for a read of the result.
         return _drop_outcome(holder, is_unpicklable)
     descriptions = [  # A pending future or task may hold values in each of these places.
         _drop_done_callbacks(holder, is_unpicklable),

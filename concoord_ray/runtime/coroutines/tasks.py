@@ -21,7 +21,7 @@ is tagged with a ``_CallersCancellation``, and passes the tag on to whatever it 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextvars import Context, copy_context
 from types import CoroutineType
 from typing import Any, NamedTuple, NoReturn, cast
@@ -110,6 +110,52 @@ class Future(NativeFuture[Any]):
     @override
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.number} {asyncio_private.state_of(self).state.lower()}>"
+
+
+@stored("AcquireFuture")
+class AcquireFuture(Future):
+    """A future of a call that acquires something. A result that no code looks at can go back (``outgoing.mailbox``)."""
+
+    #: Whether an ``asyncio.wait`` has ended without this future.
+    was_left = False
+    #: The ref whose result the future got while nothing waited for it, until some code looks.
+    unclaimed: Any = None
+
+    def _claim(self) -> None:
+        if self.unclaimed is not None:
+            self.unclaimed.claim()
+
+    @override
+    def done(self) -> bool:
+        self._claim()
+        return super().done()
+
+    @override
+    def result(self) -> Any:
+        self._claim()
+        return super().result()
+
+    @override
+    def exception(self) -> BaseException | None:
+        self._claim()
+        return super().exception()
+
+    @override
+    def add_done_callback(self, fn: Any, /, *, context: Context | None = None) -> None:
+        self._claim()
+        super().add_done_callback(fn, context=context)
+
+    @override
+    def remove_done_callback(self, fn: Any, /) -> int:
+        self.was_left = True
+        return super().remove_done_callback(fn)
+
+    @override
+    def __await__(self) -> Generator[Any, None, Any]:
+        self._claim()
+        return super().__await__()
+
+    __iter__ = __await__
 
 
 @stored("Task", version=2)
@@ -481,9 +527,9 @@ class Tasks(Primitive):
         """Return the ``starter`` of the task whose step is running; 0 in a plain method or a callback."""
         return getattr(asyncio.current_task(LOOP), "starter", 0)
 
-    def create_future(self) -> Future:
+    def create_future(self, *, is_acquire: bool = False) -> Future:
         """Return a new future."""
-        future = Future(loop=LOOP)
+        future = AcquireFuture(loop=LOOP) if is_acquire else Future(loop=LOOP)
         future.number = self.next_number()
         creator: Any = asyncio.current_task(LOOP)
         if isinstance(creator, Task):

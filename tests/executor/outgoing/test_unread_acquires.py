@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray.testing import local
-
-waits_on_refs = pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.wait returns futures instead of refs")
 
 
 @concoord.replicated
@@ -21,6 +18,18 @@ class Worker:
         if works_s:
             await asyncio.sleep(works_s)
         return await done.pop()
+
+    async def first_future(self, queues, then):
+        futures = [asyncio.ensure_future(queue.get.remote()) for queue in queues]
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.sleep(1)
+        if then == "await":
+            await futures[1]
+        elif then == "gather":
+            await asyncio.gather(*futures)
+        else:
+            getattr(futures[1], then)()
+        return futures[0].result()
 
     async def each(self, queues):
         pending, items = {queue.get.remote() for queue in queues}, []
@@ -40,6 +49,13 @@ class Worker:
 
     def prefetch(self, queue):
         self.next = queue.get.remote()
+
+    def prefetch_future(self, queue):
+        self.next = asyncio.ensure_future(queue.get.remote())
+
+    @concoord.readonly
+    def read_prefetched(self):
+        return self.next.result()
 
     async def take_prefetched(self):
         return await vars(self).pop("next")
@@ -99,7 +115,6 @@ def test_the_dropped_get_of_another_queue_stops_waiting(ensemble):
     assert (urgent.qsize(), routine.qsize()) == (1, 0)
 
 
-@waits_on_refs
 @pytest.mark.parametrize("works_s", [0, 5])
 def test_an_item_that_arrives_after_the_wait_goes_back_in_its_place(ensemble, works_s):
     first, second = queues_with(["a"], ["b", "c"])
@@ -107,6 +122,15 @@ def test_an_item_that_arrives_after_the_wait_goes_back_in_its_place(ensemble, wo
     assert worker.first([first, second], works_s) == "a"
     ensemble.advance(1)
     assert (first.qsize(), second.get_many(5)) == (0, ["b", "c"])
+
+
+@pytest.mark.parametrize("then", ["cancel", "await", "gather", "done", "result", "exception"])
+def test_a_future_keeps_its_item_only_if_some_code_looks_at_it(ensemble, then):
+    first, second = queues_with(["a"], ["b"])
+    worker = Worker.remote()
+    assert worker.first_future([first, second], then) == "a"
+    ensemble.advance(1)
+    assert (first.qsize(), second.qsize()) == (0, then == "cancel")
 
 
 def test_refs_that_are_kept_and_read_later_keep_their_items(ensemble):
@@ -143,6 +167,16 @@ def test_a_stored_ref_holds_its_item_until_it_is_read_or_dropped(ensemble, is_re
     assert worker.take_prefetched() == "a" if is_read else worker.forget_prefetched() is None
     ensemble.advance(1)
     assert queue.qsize() == (not is_read)
+
+
+def test_a_stored_future_keeps_the_item_that_a_read_has_returned(ensemble):
+    (queue,), worker = queues_with(["a"]), Worker.remote()
+    worker.prefetch_future(queue)
+    ensemble.advance(1)
+    assert worker.read_prefetched() == "a"
+    worker.forget_prefetched()
+    ensemble.advance(1)
+    assert queue.qsize() == 0
 
 
 def test_calls_that_are_made_for_their_effect_keep_it(ensemble):

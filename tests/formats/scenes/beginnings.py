@@ -521,3 +521,20 @@ def account_after_a_restart(ensemble: LocalEnsemble) -> None:
 @scene
 def stored_proxy(_: LocalEnsemble) -> None:
     create(Shelf, concoord.proxy(create(collections.deque, [1]), collections.deque))
+
+
+class Taker(WithTasks):
+    async def begin(self, queue: Any) -> None:
+        self.start(read=queue.get.remote(), dropped=queue.get.remote())
+        await asyncio.wait(self.tasks.values(), timeout=1)
+
+    def end(self) -> Any:
+        return vars(self).pop("tasks")["read"].result()
+
+
+@scene
+def unread_items(ensemble: LocalEnsemble) -> None:
+    queue = create(concoord.Queue)
+    create(Taker).begin(queue)
+    queue.put_many([1, 2])
+    ensemble.advance(1)

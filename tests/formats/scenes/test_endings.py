@@ -248,3 +248,10 @@ def test_an_object_that_was_losing_writes_keeps_them_from_now_on(loaded: LocalEn
 def test_a_stored_proxy_reaches_its_librarys_object(loaded: LocalEnsemble) -> None:
     get("Shelf").get().append(2)
     assert list(get("deque")) == [1, 2]
+
+
+@continuing("unread_items")
+def test_of_two_saved_futures_the_unread_gives_its_item_back(loaded: LocalEnsemble) -> None:
+    assert (get("Queue").qsize(), get("Taker").end()) == (0, 1)
+    loaded.advance(1)
+    assert get("Queue").get_many(5) == [2]
