@@ -17,6 +17,7 @@ from typing import Any
 
 from concoord_ray.interpreter.cpython.value_uses import CREATED_ITEM, ITEM, Mutation, dropped_change
 from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.runtime.safe_repr import identity
 
 _CONTAINERS = frozenset({list, dict, set, bytearray, deque, defaultdict, OrderedDict, Counter})
 #: The packages and names of other classes whose items are all in the instance.
@@ -46,7 +47,7 @@ def refuse_lost_change(result: Any, origin: str, methods: Iterable[str] = ()) ->
     frame = sys._getframe(1).f_back
     if frame is None:
         return
-    key = id(frame.f_code), frame.f_lasti
+    key = identity(frame.f_code), frame.f_lasti
     site = _sites.get(key)
     if site is None:
         if len(_sites) >= _MAX_SITES:
