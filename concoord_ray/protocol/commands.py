@@ -10,7 +10,7 @@ and the previous release's callers look for them here. A class's ``methods`` map
 from __future__ import annotations
 
 from enum import IntEnum, IntFlag
-from typing import NamedTuple, Union
+from typing import Any, NamedTuple, Union
 
 import msgspec
 
@@ -1039,8 +1039,18 @@ encode_message = msgspec.msgpack.Encoder().encode
 encode_plain = encode_message
 decode_plain = msgspec.msgpack.Decoder().decode
 decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
+_decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
+#: The first byte of a pair in MessagePack. No pickle begins with it.
+_PAIR = 0x92
 
 
 def named(info: ObjectInfo) -> str:
     """Return the class, id and name of an object, for errors."""
     return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")
+
+
+def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+    """Decode ``Call.args`` as (args, kwargs). Return None if it is a pickle."""
+    if not data:
+        return (), {}
+    return _decode_plain_arguments(data) if data[0] == _PAIR else None

@@ -12,9 +12,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, Create
 from concoord_ray.runtime.methods import acquires, readonly
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.threading_workload import CAPACITY
 from tests.sim.workload import Ask, Script, Scripts
 

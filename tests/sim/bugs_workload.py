@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects.locks import Lock
 from concoord_ray.protocol.commands import Call, Resume
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.timer import call_later
 from tests.executor.state_machine.log import Handle
 from tests.sim.call_history import Raised

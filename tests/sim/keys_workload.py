@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, CallKey
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.bugs_workload import Buggy, BugScripts
 from tests.sim.call_history import Raised
 from tests.sim.workload import Ask, Script

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects import CountDownLatch, Lock, RWLock
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.runtime.methods import acquires
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.executor.state_machine.log import Handle
 from tests.sim.threading_workload import CAPACITY, Buffer
 from tests.sim.workload import Ask, EndSession, Lost, Script, Scripts, Sleep

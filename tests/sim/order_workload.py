@@ -6,11 +6,11 @@ import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects import Event
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.context import now
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.workload import OBJECTS, Ask, Burst, Script, Scripts
 
 

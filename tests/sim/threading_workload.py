@@ -7,13 +7,13 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore
 from concoord_ray.objects.work_queue import _CORRELATED_FAILURE_S
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, EndTask
 from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.runtime.methods import acquires
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.objects.counted import Signals
 from tests.sim.call_history import Raised
 from tests.sim.invariants import Broken

@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from concoord_ray.errors import CallTimeout, ConcoordError, Quarantined
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects import Queue, Semaphore
 from concoord_ray.protocol.commands import About, Create, Delete, EndSession, Resume
 from concoord_ray.protocol.object_sessions import session_of
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.signatures import with_declarations
 from tests.executor.state_machine.log import Handle
 from tests.sim.call_history import Operation, Raised

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.protocol.commands import Call, CallKey
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.workload import Ask, EndSession, Script, Scripts, Sleep
 
 MAX_ATTEMPTS = 3

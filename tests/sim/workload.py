@@ -25,10 +25,10 @@ from concoord_ray.errors import (
     QuorumLost,
     SessionExpired,
 )
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.protocol.commands import Call, Command, Create, Delete, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.runtime.methods import method_flags
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.call_history import UNKNOWN, CallHistory, Operation, Raised
 from tests.sim.clients import ClientProcess, SimulatedCall
 from tests.sim.clock import Scheduler

@@ -16,12 +16,12 @@ from typing_extensions import override
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError, NoSuchObject
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import method_flags, readonly
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.pickling.values.values import encode_class
 from concoord_ray.runtime.primitives import Primitive
 

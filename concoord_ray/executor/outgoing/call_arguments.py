@@ -8,13 +8,22 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import traceback
 from collections.abc import Callable, Mapping
 from inspect import Parameter, Signature
-from typing import Any
+from typing import Any, TypeVar
 
-from concoord_ray.errors import IdempotencyError
+from concoord_ray.errors import ConcoordError, IdempotencyError
 from concoord_ray.inputs.durations import as_seconds
-from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, MethodFlag, ObjectInfo, StoredParameter
+from concoord_ray.protocol.commands import (
+    PLAIN_TYPES,
+    CallKey,
+    Help,
+    MethodFlag,
+    ObjectInfo,
+    StoredParameter,
+    encode_plain,
+)
 from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.runtime.accepted_calls import key_refusal
@@ -22,12 +31,17 @@ from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
 from concoord_ray.runtime.pickling.ray_types.ray_refs import is_ref_of_ray
 from concoord_ray.runtime.pickling.references import Reference
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments, with_advice
 from concoord_ray.runtime.safe_repr import identity
 
 _MAX_KEY_BYTES = 255
 #: A plain int, because every call tests it and the & of an IntFlag is slow.
 _BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
+#: Ray has no public API to read its registered serializers, and the replicas would not have them for snapshots.
+_NO_RAY_SERIALIZERS = (
+    "The arguments of a replicated object are pickled without ray.util.register_serializer. If you rely on that, call "
+    "copyreg.pickle instead; or, if the object stores or returns the value, give its class a __reduce__."
+)
+_T = TypeVar("_T")
 
 
 def sent_arguments(
@@ -155,3 +169,44 @@ def _stand_in_for(local: Mapping[int, Any], value: Any) -> list[Any] | None:
         _, object_id = value.concoord_reference()
         return [object_id]
     return None
+
+
+def encode_arguments(
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    referred: list[Reference] | None = None,
+    objects: Callable[[], Any] = dict,
+) -> bytes:
+    """Encode a call's arguments. Append their handles and refs to ``referred``, for the sender to check and retain.
+
+    A call without arguments takes no bytes. Pickled arguments are a tuple if they are all positional, and else the list
+    [args, kwargs]. ``objects`` returns the replicated objects that they may contain, which are sent as handles.
+    """
+    if not args and not kwargs:
+        return b""
+    if PLAIN_TYPES.issuperset(map(type, (*args, *kwargs, *kwargs.values()) if kwargs else args)):
+        try:
+            return encode_plain((args, kwargs))
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express a huge int or a lone surrogate.
+            pass
+    # Plain calls need not load the picklers.
+    from concoord_ray.runtime.pickling.values.values import encode  # noqa: PLC0415
+
+    return with_advice(encode, [args, kwargs] if kwargs else args, referred, objects)  # It adds a hint to errors.
+
+
+def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:
+    """Call a function that pickles arguments. If pickling fails, append advice for Ray users to the error message."""
+    try:
+        return pickle_arguments(*given)
+    except Exception as error:  # A ``__reduce__`` may raise anything.
+        has_plain_message = len(error.args) == 1 and type(error.args[0]) is str
+        if has_plain_message and not _is_internal_error(error):
+            error.args = (f"{error.args[0]}\n{_NO_RAY_SERIALIZERS}",)
+        raise
+
+
+def _is_internal_error(error: Exception) -> bool:
+    """Return whether this package raised the error, as ``ray_private`` does for a stale actor handle."""
+    frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
+    return isinstance(error, ConcoordError) or frame.f_globals.get("__package__") == "concoord_ray.on_ray.ray_private"

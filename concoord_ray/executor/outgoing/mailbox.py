@@ -43,6 +43,7 @@ from concoord_ray.protocol.commands import (
     ResultPiece,
     decode_plain,
     decode_refusal,
+    plain_arguments,
 )
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import RefResult, ResultKind
@@ -51,7 +52,6 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import AlwaysPicklable, current
 from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, task_error
-from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.exceptions import error_text, load_exception
 from concoord_ray.runtime.pickling.values.values import Objects, encode
 from concoord_ray.runtime.primitives import Alarm, Primitive, StoresTimes

@@ -15,12 +15,12 @@ import ray
 from msgspec.structs import replace
 
 from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.executor.outgoing.call_arguments import with_advice
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, CallKey, Outcome
 from concoord_ray.runtime.pickling.ray_types.ray_refs import deposit_refs
 from concoord_ray.runtime.pickling.references import check_ensemble, family_keys
-from concoord_ray.runtime.pickling.values.arguments import with_advice
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from concoord_ray.runtime.pickling.values.values import encode
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.protocol.applied import Applied, ObjectEntries, SessionsOverQuota
 from concoord_ray.protocol.batches import Batch
@@ -33,7 +34,6 @@ from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values import caller_classes, values
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.pickling.values.exceptions import decode_exception
 
 SECOND_NS = 1_000_000_000

@@ -16,11 +16,11 @@ import ray
 from concoord_ray.api.objects.deletion import delete
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost, ResultTooLarge
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.on_ray.caller import reference_counting
 from concoord_ray.on_ray.caller.object_refs import _is_unseen
 from concoord_ray.protocol.commands import Call, Ended, MethodFlag, ObjectInfo
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.integration.waiting import until
 from tests.support.local import LocalEnsemble, local_ensemble
 

@@ -23,7 +23,7 @@ from concoord_ray.executor.state_machine.tables.answers import CommandRefused
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
-from concoord_ray.protocol.commands import Call, ObjectInfo, may_need_log, shares_locks
+from concoord_ray.protocol.commands import Call, ObjectInfo, may_need_log, plain_arguments, shares_locks
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.runtime.context import CallContext, current, executing
@@ -31,7 +31,6 @@ from concoord_ray.runtime.pickling.class_versions.code_versions import version_o
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
 from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, proxy_of
-from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.runtime.pickling.values.unpickling import Factories
 from concoord_ray.runtime.read_only_effects import ReadEffects

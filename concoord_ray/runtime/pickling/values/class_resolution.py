@@ -30,6 +30,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from concoord_ray.interpreter.cpython.set_layouts import order_constants
+from concoord_ray.protocol.commands import plain_arguments
 from concoord_ray.runtime.context import unpickling_user_code
 from concoord_ray.runtime.hash_numbers import make_numbered_class
 from concoord_ray.runtime.packages.installed import is_of_library, package_of
@@ -47,7 +48,6 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
 )
 from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
 from concoord_ray.runtime.pickling.references import Placeholder
-from concoord_ray.runtime.pickling.values.arguments import plain_arguments
 from concoord_ray.runtime.pickling.values.unpickling import (
     IMPORTED,
     KNOWN,

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.callers import CallSite
@@ -27,7 +28,6 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import acquires, blocking, readonly, releases
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.threadingobject import DEvent, DLock
 from tests.executor.state_machine.lifecycle.test_reinstate import copy_of

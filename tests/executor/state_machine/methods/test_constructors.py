@@ -8,14 +8,9 @@ from typing import Any
 import pytest
 
 from concoord_ray import call_later
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.objects import Counter, Lock, Queue, Semaphore
-from concoord_ray.protocol.commands import (
-    Construct,
-    Create,
-    Delete,
-    Lookup,
-)
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
+from concoord_ray.protocol.commands import Construct, Create, Delete, Lookup
 from tests.executor.state_machine.log import Client, Handle, Log, calling, creation, error, refused, result
 from tests.executor.state_machine.restored import AlwaysRestoredLog
 from tests.executor.state_machine.samples import Blocker, Register

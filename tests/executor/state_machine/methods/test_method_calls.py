@@ -10,22 +10,16 @@ from typing import Any
 import msgspec
 import pytest
 
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.executor.state_machine.tables.answers import raised, value
 from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    About,
-    Call,
-    Delete,
-    Help,
-    MethodFlag,
-)
+from concoord_ray.protocol.commands import About, Call, Delete, Help, MethodFlag
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import method_flags, readonly
 from concoord_ray.runtime.pickling.python_types.corrections import shared_dict
 from concoord_ray.runtime.pickling.values import caller_classes
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from tests.executor.state_machine.log import Client, Handle, Log, calling, creation, error, no_handles, refused, result
 from tests.executor.state_machine.restored import RestoredLog

@@ -17,10 +17,10 @@ import cloudpickle
 import pytest
 
 from concoord_ray.errors import NoSuchObject
+from concoord_ray.executor.outgoing.call_arguments import encode_arguments
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.runtime.pickling.class_versions import sent_by_value
 from concoord_ray.runtime.pickling.values import caller_classes, values
-from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.pickling.values.exceptions import RemoteTraceback, decode_exception, encode_exception
 from concoord_ray.runtime.pickling.values.values import encode_class
