@@ -176,7 +176,7 @@ class EncodedError(Encoded, Exception):
 
     def __str__(self) -> str:
         from concoord_ray.client.builtin_errors import short_traceback  # noqa: PLC0415
-        from concoord_ray.runtime.pickling.values.exceptions import error_text  # noqa: PLC0415
+        from concoord_ray.protocol.sent_exceptions import error_text  # noqa: PLC0415
 
         payload = self._result.payload
         return (

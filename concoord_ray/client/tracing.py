@@ -16,8 +16,8 @@ from concoord_ray.client.request_retries import CallOutcome
 from concoord_ray.errors import CallCancelled
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Create, ObjectInfo, Outcome, decode_refusal
+from concoord_ray.protocol.sent_exceptions import error_summary
 from concoord_ray.protocol.version_compatibility import RELEASE
-from concoord_ray.runtime.pickling.values.exceptions import error_summary
 
 
 class CallSpan:

@@ -8,14 +8,15 @@ could not release the lock, and another method would block on it for ever.
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.interpreter.cpython.stdlib_patches import Assignment
-from concoord_ray.runtime.pickling.python_types.thread_locks import RLock
 
+RLock: Any = type(threading.RLock())
 _real_acquire = RLock.acquire
 #: The locks acquired inside the sandbox, each with its hold count when the last thread left the sandbox.
 _counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()

@@ -41,7 +41,7 @@ _ENCODED = {
     "call": "protocol.commands:Call",
     "refusal": "protocol.commands:Refusal",
     "location of a value": "protocol.outgoing:ObjectLocation",
-    "exception": "runtime.pickling.values.exceptions:_SentException",
+    "exception": "protocol.sent_exceptions:SentException",
     "manifest": "storage.archive.manifest:Manifest",
     "file header": "storage.disk.snapshot_format:FileHeader",
     "start of a vote log": "storage.disk.vote_log:_Start",

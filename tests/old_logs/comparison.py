@@ -21,9 +21,9 @@ from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.snapshots.snapshot import read_stored
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.protocol.commands import ObjectInfo, decode_refusal
+from concoord_ray.protocol.sent_exceptions import error_summary
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.runtime.pickling.values import caller_classes
-from concoord_ray.runtime.pickling.values.exceptions import error_summary
 
 PLAIN = type(None), bool, int, float, complex, str, bytes, bytearray
 NAMED = type, types.FunctionType, types.BuiltinFunctionType, types.ModuleType

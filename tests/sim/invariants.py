@@ -44,8 +44,8 @@ from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome, decode_refusal
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.sent_exceptions import error_summary
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_follow_from_divergence
-from concoord_ray.runtime.pickling.values.exceptions import error_summary
 from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.storage.disk.decided_log_files import read_saved
 from concoord_ray.threadingobject import (

@@ -48,11 +48,12 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import RefResult, ResultKind
 from concoord_ray.protocol.result_pieces import ReceivedPieces, add_piece, next_offset
+from concoord_ray.protocol.sent_exceptions import error_text
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import AlwaysPicklable, current
 from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, task_error
-from concoord_ray.runtime.pickling.values.exceptions import error_text, load_exception
+from concoord_ray.runtime.pickling.values.exceptions import load_exception
 from concoord_ray.runtime.pickling.values.values import Objects, encode
 from concoord_ray.runtime.primitives import Alarm, Primitive, StoresTimes
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects

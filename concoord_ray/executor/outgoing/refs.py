@@ -23,8 +23,7 @@ from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRe
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current, executing
 from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef
-from concoord_ray.runtime.pickling.ray_types.task_errors import task_error
-from concoord_ray.runtime.pickling.values.exceptions import unwrapped
+from concoord_ray.runtime.pickling.ray_types.task_errors import task_error, unwrapped
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.safe_repr import ADDRESS, identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory

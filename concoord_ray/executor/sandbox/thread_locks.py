@@ -12,8 +12,8 @@ from typing import Any
 
 from concoord_ray.executor.sandbox.sandbox_scope import calling_code
 from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch
-from concoord_ray.runtime.pickling.python_types.thread_locks import Lock
 
+Lock: Any = type(threading.Lock())
 _real_acquire = Lock.acquire
 
 

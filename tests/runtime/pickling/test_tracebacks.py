@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.protocol.sent_exceptions import error_text
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
-from concoord_ray.runtime.pickling.values.exceptions import error_text
 from tests.executor.state_machine.log import calling
 from tests.executor.state_machine.restored import RestoredLog
 from tests.runtime.pickling.releases import Load, loader

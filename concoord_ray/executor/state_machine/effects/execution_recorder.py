@@ -16,8 +16,8 @@ from concoord_ray.executor.state_machine.tables.comparison_schedule import may_d
 from concoord_ray.protocol.applied import CallRaised, TimerRaised
 from concoord_ray.protocol.commands import REFUSED, Outcome, named
 from concoord_ray.protocol.execution_marker import Marker
+from concoord_ray.protocol.sent_exceptions import error_summary, error_text
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
-from concoord_ray.runtime.pickling.values.exceptions import error_summary, error_text
 
 _ERROR_CHARACTERS = 300
 #: A longer traceback of a timer's callback is cut to its last characters, this many of them.

@@ -15,6 +15,8 @@ from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.tags import stored
 
 _combined: WeakValueDictionary[type, type] = WeakValueDictionary()
+#: This descriptor reads an exception's attributes directly, even if a user's class overrides them.
+_DICT: Any = vars(BaseException)["__dict__"]
 
 
 class ErrorOfTask:
@@ -70,3 +72,9 @@ def _new_error(raised: type, *args: Any) -> BaseException:
         )
     error: BaseException = cls.__new__(cls, *args)
     return error
+
+
+def unwrapped(error: BaseException) -> BaseException:
+    """Return the exception that a task or callee raised if ``error`` is a RayTaskError around it, else ``error``."""
+    raised: BaseException = _DICT.__get__(error)["cause"] if issubclass(type(error), ErrorOfTask) else error
+    return raised

@@ -8,11 +8,9 @@ only the caller can find out whether the custom pickle loads.
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import copyreg
 import queue
-import re
 import sys
 from collections.abc import Callable
 from types import MemberDescriptorType
@@ -21,8 +19,10 @@ from typing import Any
 import msgspec
 
 from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.protocol.sent_exceptions import SentException
 from concoord_ray.runtime.brief_repr import is_repr_affordable
-from concoord_ray.runtime.pickling.ray_types.task_errors import ErrorOfTask
+from concoord_ray.runtime.exception_groups import GROUP, is_group
+from concoord_ray.runtime.pickling.ray_types.task_errors import unwrapped
 from concoord_ray.runtime.pickling.tracebacks import format_traceback
 from concoord_ray.runtime.pickling.values.caller_classes import decode
 from concoord_ray.runtime.pickling.values.unpickling import why_unreadable
@@ -40,25 +40,8 @@ _MRO: Any = vars(type)["__mro__"]
 #: ``__suppress_context__`` is set by the caller anyway, and may differ between replicas because Python reuses its
 #: MemoryError instances.
 _NOT_SENT = frozenset({"obj", "__suppress_context__"})
-#: Python 3.10 has no exception groups.
-GROUP: Any = getattr(builtins, "BaseExceptionGroup", None)
 #: A class that defines one of these methods customizes its pickling.
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__setstate__"})
-#: The lines of one frame in the text of a traceback.
-_FRAME = re.compile(r"^  File .*\n(?:    .*\n)*", re.MULTILINE)
-
-
-class _SentException(msgspec.Struct, array_like=True):
-    """An exception in a reply. Snapshots contain cached replies, so this is a stored format."""
-
-    parts: bytes
-    traceback: str
-    #: The class's custom pickle of the exception, with its ``__notes__``. Empty if there is none, or pickling failed.
-    own_pickle: bytes = b""
-    #: The members of an exception group. Each is encoded separately, so that an unpicklable member affects no other.
-    members: tuple[_SentException, ...] = ()
-    #: The error that caused an OutcomeUnknown. Other causes are sent only as text.
-    cause: _SentException | None = None
 
 
 class RemoteTraceback(Exception):
@@ -93,26 +76,10 @@ def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseExc
 
 def load_exception(data: bytes, load: Callable[[bytes], Any]) -> BaseException:
     """Like ``decode_exception``, but unpickle with ``load``, which chooses the classes."""
-    return _decoded(msgspec.msgpack.decode(data, type=_SentException), load)
+    return _decoded(msgspec.msgpack.decode(data, type=SentException), load)
 
 
-def error_text(data: bytes) -> str:
-    """Return the traceback text of an encoded exception, for readers that do not have its class."""
-    return msgspec.msgpack.decode(data, type=_SentException).traceback
-
-
-def error_summary(data: bytes) -> str:
-    """Return the type and the message of an encoded exception, in one line."""
-    return " ".join(_FRAME.split(error_text(data))[-1].split())
-
-
-def unwrapped(error: BaseException) -> BaseException:
-    """Return the exception that a task or callee raised if ``error`` is a RayTaskError around it, else ``error``."""
-    raised: BaseException = _DICT.__get__(error)["cause"] if issubclass(type(error), ErrorOfTask) else error
-    return raised
-
-
-def _encoded(error: BaseException) -> _SentException:
+def _encoded(error: BaseException) -> SentException:
     """Build the wire record for an exception, falling back to lossier forms if its parts cannot be pickled."""
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
     error = unwrapped(error)  # If the method let a Ray task's RayTaskError escape, send its cause, as an actor does.
@@ -127,7 +94,7 @@ def _encoded(error: BaseException) -> _SentException:
         or _attempt(lambda: encode(_parts_with_reprs(error)))
         or encode(_parts_of_text_only(error))
     )
-    sent = _SentException(parts=parts, traceback=text, own_pickle=custom_pickle or b"", members=members or ())
+    sent = SentException(parts=parts, traceback=text, own_pickle=custom_pickle or b"", members=members or ())
     # Only OutcomeUnknown (a call may or may not have run) sends its cause as an object. Other causes are just text.
     cause = error.__cause__ if type(error) is OutcomeUnknown else None
     if cause is not None and type(cause) not in (RemoteTraceback, OutcomeUnknown):
@@ -145,7 +112,7 @@ def _attempt(step: Callable[[], Any]) -> Any:
         return None
 
 
-def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseException:
+def _decoded(encoded: SentException, load: Callable[[bytes], Any]) -> BaseException:
     """Rebuild an exception from its custom pickle, else from its parts, else as a RuntimeError with its text.
 
     The remote traceback is attached as the ``__cause__``, so that Python prints it in the caller. A queue error becomes
@@ -199,11 +166,6 @@ def _unpickled(error: Any, notes: Any) -> Exception:
     if notes is not None:
         _DICT.__get__(error)["__notes__"] = notes
     return error
-
-
-def is_group(error: BaseException) -> bool:
-    """Return whether an error is an exception group."""
-    return GROUP is not None and issubclass(type(error), GROUP)
 
 
 def _exact_parts(error: BaseException) -> tuple[Any, Any, Any]:

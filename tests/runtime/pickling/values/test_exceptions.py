@@ -6,7 +6,8 @@ import copyreg
 
 import pytest
 
-from concoord_ray.runtime.pickling.values.exceptions import decode_exception, encode_exception, error_summary
+from concoord_ray.protocol.sent_exceptions import error_summary
+from concoord_ray.runtime.pickling.values.exceptions import decode_exception, encode_exception
 from tests.executor.state_machine.log import no_handles
 from tests.integration.samples import Call, every_path
 from tests.runtime.pickling import raising
