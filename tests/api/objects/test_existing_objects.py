@@ -109,12 +109,26 @@ def test_a_setting_that_an_earlier_release_has_not_changed_is_checked():
         find(concoord.Semaphore).remote(2)
 
 
-def test_a_family_that_an_earlier_release_has_configured_is_not_refused():
+def test_a_family_that_an_earlier_release_has_configured_is_not_refused(concoord_local):
     with earlier_release():
         limits = find(concoord.RateLimiter).keyed(rate=5, burst=10)
         limits.configure(rate=10, burst=20)
-    with pytest.warns(concoord.ArgumentsIgnored):
+    for rate in 11, 12:
+        concoord_local.restart()
+        with pytest.warns(concoord.ArgumentsIgnored):
+            assert find(concoord.RateLimiter).keyed(rate=5, burst=10) == limits
+        limits.configure(rate=rate, burst=20)
+
+
+def test_a_family_that_an_earlier_release_has_not_configured_is_checked(concoord_local):
+    with earlier_release():
+        limits = find(concoord.RateLimiter).keyed(rate=5, burst=10)
+    for rate in 10, 20, 30:
+        concoord_local.restart()
+        with pytest.raises(concoord.ObjectExists, match="configure"):
+            find(concoord.RateLimiter).keyed(rate=7, burst=10)
         assert find(concoord.RateLimiter).keyed(rate=5, burst=10) == limits
+        limits.configure(rate=rate, burst=10)
 
 
 @pytest.mark.parametrize("is_decorated", [True, False])

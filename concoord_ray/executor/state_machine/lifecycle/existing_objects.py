@@ -76,11 +76,11 @@ def _has_had(record: Record, name: str, text: str) -> bool:
 def _has_unknown_past(record: Record, name: str, live: str) -> bool:
     """Return whether a setting may have had values that an earlier release has not recorded."""
     history = record.settings_history
-    if history.is_complete or name == IDLE_TTL:
+    if record.has_complete_settings_history or name == IDLE_TTL:
         return False
     if name == OTHER_LIMIT:  # Only an upgrade changes it.
         return bool(record.past_classes)
-    if record.info.is_family:  # ``configure`` has left no trace.
+    if record.info.is_family:  # ``configure`` has not kept the arguments that it replaced.
         return True
     return any(texts_differ(record.info.given.get(name, ""), text) for text in (live, *history.values_of(name)))
 

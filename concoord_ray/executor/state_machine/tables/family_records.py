@@ -145,6 +145,11 @@ class KeyTemplate:
     def __repr__(self) -> str:
         return "<family>"
 
+    @property
+    def is_original(self) -> bool:
+        """Whether the family was created with this template. In all formats, only ``replace`` sets ``earlier``."""
+        return "earlier" not in vars(self)
+
     def prepare(self, cls: type) -> None:
         """Validate the arguments for ``cls``, and build ``self.new``, the fresh instance for as-new checks, if any.
 

@@ -133,9 +133,9 @@ class KeyedObjects:
         texts = with_default_texts(cls, texts)
         if IDLE_TTL in family.info.given:  # The family's ``idle_ttl`` is listed among the arguments, and stays.
             texts[IDLE_TTL] = family.info.given[IDLE_TTL]
+        family.record_replaced_settings(rules_version)
         members = self.with_members(family.info.object_id)  # Existing keys remember their old template.
         template.replace(family.instance, [member.info.key_text for member in members if member is not family])
-        family.record_replaced_settings(rules_version)
         family.set_template(template, texts)
 
     def use_current_template(self, object_id: int) -> None:
