@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -272,3 +273,39 @@ def test_comparing_tasks_leaves_the_classes_of_this_process_alone(release: Relea
     concoord.upgrade(trainer, shop.Trainer)
     shop.RATE = 3
     assert shop.Worker.__ray_actor_class__().work() == 3
+
+
+@pytest.fixture
+def earlier_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Send upgrades as 1.0.0rc4 does: with the ids of classes, and without fingerprints."""
+    monkeypatch.setattr("concoord_ray.api.objects.upgrading.prepare_for", lambda _, command, **__: command)
+
+
+@pytest.mark.usefixtures("earlier_caller")
+@pytest.mark.parametrize("is_family", [False, True])
+def test_an_earlier_releases_caller_repeats_no_migration(
+    release: Release, concoord_local: LocalEnsemble, *, is_family: bool
+) -> None:
+    named = release(TILL, "100 * euros", "euros").Till.options(name="till")
+    till = named.keyed()["a"] if is_family else named.remote()
+    till.read()
+    for edits in (), DOCSTRINGS[0], DOCSTRINGS[0], DOCSTRINGS[0] + DOCSTRINGS[3]:
+        shop = release(TILL, *edits)
+        concoord.upgrade("till", shop.Till, shop.to_cents)
+        concoord_local.restart()
+    assert till.read() == 300
+    shop = release(TILL, "FEE = 1", "FEE = 2")
+    concoord.upgrade("till", shop.Till, shop.to_cents)
+    assert till.read() == 30_000
+
+
+@pytest.mark.usefixtures("earlier_caller")
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="a docstring changes no id")
+def test_an_earlier_releases_caller_migrates_no_unchanged_class(release: Release) -> None:
+    till = release(TILL).Till.remote()
+    shop = release(TILL, *DOCSTRINGS[0])
+    assert concoord.upgrade(till, shop.Till, shop.to_cents).read() == 3
+    shop = release(TILL, *DOCSTRINGS[0], *DOCSTRINGS[3], "*= 100", "*= 10")
+    with pytest.raises(concoord.UpgradeRefused, match="force=True"):
+        concoord.upgrade(till, shop.Till, shop.to_cents)
+    assert concoord.upgrade(till, shop.Till, shop.to_cents, force=True).read() == 30

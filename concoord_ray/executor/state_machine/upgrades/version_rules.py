@@ -145,5 +145,6 @@ def migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | No
     if record.migrations is None and command.force and command.about.class_id == record.info.about.class_id:
         return None
     # Keep the items of earlier classes: after a rollback, the workers of such a release pass their ``migrate`` again.
-    ran = (_migration_of(command),) if command.migrate else ()
+    # A function that ``older_callers`` has removed from the command counts as having run.
+    ran = (_migration_of(command),) if command.migrate or command.migration_id else ()
     return tuple(dict.fromkeys((*(record.migrations or ()), *ran)))
