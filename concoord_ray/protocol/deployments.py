@@ -14,6 +14,8 @@ Fingerprints = tuple[bytes, ...]
 OWN_CLASS = ""
 #: The key in ``ObjectInfo.given`` by which ``get_if_exists`` learns that an object has stored classes.
 HAS_STORED_CLASSES = "has stored classes"
+#: The length of the hash in a ``Version.id``. On a replica a suffix may follow it; see ``class_resolution``.
+ID_BYTES = 16
 
 
 class CodePart(msgspec.Struct, frozen=True, array_like=True):

@@ -26,7 +26,7 @@ from concoord_ray.api.class_checks.library_state import methods_that_lose_state
 from concoord_ray.api.class_checks.timed_reads import timed_reads
 from concoord_ray.api.objects.class_warnings import warn_of_settings
 from concoord_ray.errors import NotDeterministic
-from concoord_ray.interpreter.cpython.code_objects import nested_code
+from concoord_ray.interpreter.cpython.code_objects import PYTHON, nested_code
 from concoord_ray.on_ray.caller.actor_compatibility import option_of_method, with_num_returns
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
 from concoord_ray.protocol.deployments import OWN_CLASS, Fingerprints
@@ -44,7 +44,6 @@ from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.packages.pinned import pin
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import fingerprints_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
-    PYTHON,
     recompute_version,
     required_packages,
     sent_functions,

@@ -24,6 +24,7 @@ from concoord_ray.api.objects.spare_classes import spare_classes
 from concoord_ray.api.objects.stored_classes import find_class, hinted_classes, imported_class, is_complete
 from concoord_ray.api.objects.unchanged_source import source_of_own, source_of_stored
 from concoord_ray.errors import NoSuchObject, OtherVersion, UpgradeRefused
+from concoord_ray.interpreter.cpython.code_objects import PYTHON
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
 from concoord_ray.on_ray.ray_private.remote_functions import pickle_of_parts
 from concoord_ray.protocol.commands import ListVersions, Upgrade
@@ -37,7 +38,7 @@ from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
     fingerprints_of,
     received_fingerprints,
 )
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, code_used_by, version_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import code_used_by, version_of
 from concoord_ray.runtime.pickling.class_versions.migration_ids import versions_of_migrate
 from concoord_ray.runtime.pickling.class_versions.mutated_variables import fingerprint_of_digest, mutated_variables
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value

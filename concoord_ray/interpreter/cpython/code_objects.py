@@ -23,6 +23,8 @@ _AWAITING = frozenset({dis.opmap["GET_AWAITABLE"], dis.opmap["GET_ANEXT"]})
 _GET_AWAITABLE = bytes([dis.opmap["GET_AWAITABLE"]])
 #: From Python 3.11 on, a call instruction is followed by an inline cache of zeros, shorter than this.
 _CACHE_BYTES = 32
+#: Bytecode runs only in the version of Python that has compiled it.
+PYTHON = sys.version_info[:2]
 
 
 def nested_code(code: CodeType) -> Iterator[CodeType]:

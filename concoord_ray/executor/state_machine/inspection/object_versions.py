@@ -12,10 +12,9 @@ from concoord_ray.executor.state_machine.tables.answers import no_such_id
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.commands import OTHER_LIMIT, ListVersions, encode_message, named
-from concoord_ray.protocol.deployments import OWN_CLASS, HeldClass, ObjectVersions
+from concoord_ray.protocol.deployments import ID_BYTES, OWN_CLASS, HeldClass, ObjectVersions
 from concoord_ray.protocol.executor_results import TimedNotice
 from concoord_ray.runtime.packages.installed import package_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES
 from concoord_ray.runtime.pickling.state.probe_pickling import opaque_classes_in
 from concoord_ray.runtime.pickling.user_code.user_code import Code
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty

@@ -22,9 +22,8 @@ from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.upgrade_history import UpgradeHistory
 from concoord_ray.executor.state_machine.upgrades.version_rules import DecidedUpgrade, is_known, is_recompiled
 from concoord_ray.protocol.commands import Upgrade, named
-from concoord_ray.protocol.deployments import OWN_CLASS, CodePart, Deployment, Fingerprints, is_lower_release
+from concoord_ray.protocol.deployments import ID_BYTES, OWN_CLASS, CodePart, Deployment, Fingerprints, is_lower_release
 from concoord_ray.runtime.packages.file_hashes import PACKAGE_HASH
-from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES
 
 
 class _Age(enum.Enum):

@@ -13,11 +13,12 @@ from concoord_ray.executor.state_machine.tables.answers import run
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.upgrades.version_rules import is_known
 from concoord_ray.protocol.commands import Upgrade, named
+from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import received_fingerprints
-from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, version_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 

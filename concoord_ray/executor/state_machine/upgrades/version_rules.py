@@ -10,8 +10,8 @@ from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.executor.state_machine.tables.quarantine_cases import QuarantineState
 from concoord_ray.executor.state_machine.tables.upgrade_history import NO_HISTORY, UpgradeHistory
 from concoord_ray.protocol.commands import Upgrade
+from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES
 
 
 class DecidedUpgrade(Upgrade, frozen=True):

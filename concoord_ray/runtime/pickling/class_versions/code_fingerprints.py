@@ -23,6 +23,7 @@ from typing_extensions import override
 
 from concoord_ray.interpreter.cpython.code_objects import comparison_key, instructions_in_hex, nested_code
 from concoord_ray.interpreter.cpython.variable_uses import changed_by
+from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.coroutines.source import attached_source, find_source, has_source
@@ -30,7 +31,6 @@ from concoord_ray.runtime.known_tools import is_beartype_wrapper
 from concoord_ray.runtime.packages.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
-    ID_BYTES,
     CodeGraph,
     content_of,
     is_dispatcher,

@@ -40,8 +40,9 @@ from types import (
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from concoord_ray.interpreter.cpython.code_objects import nested_code, parts_for_version
+from concoord_ray.interpreter.cpython.code_objects import PYTHON, nested_code, parts_for_version
 from concoord_ray.interpreter.cpython.variable_uses import changed_by, directly_assigned_attributes, imported_by
+from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import without_additions
@@ -82,8 +83,6 @@ from concoord_ray.runtime.safe_repr import annotations_of, identity
 LruCache: type = type(functools.lru_cache(len))
 _dispatcher: Any = functools.singledispatch(len)
 
-#: The length of the hash in a ``Version.id``. On a replica a suffix may follow it; see ``class_resolution``.
-ID_BYTES = 16
 #: The hash of one class attribute, or of one global of a function, looks at no more than this many values.
 _BUDGET = 20_000
 
@@ -583,9 +582,6 @@ _PARTS_OF: dict[Any, Callable[[Any], list[Any]]] = {
 _PARTS = {identity(kind): parts for kind, parts in _PARTS_OF.items()}
 #: The types of a class's methods, by identity.
 _CODE = frozenset({identity(FunctionType), identity(property), identity(classmethod), identity(staticmethod)})
-
-
-PYTHON = sys.version_info[:2]
 
 
 class OtherPython(LookupError):

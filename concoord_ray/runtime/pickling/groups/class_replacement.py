@@ -25,13 +25,13 @@ from typing_extensions import override
 from concoord_ray.errors import UpgradeRefused
 from concoord_ray.interpreter.cpython.variable_uses import assigns_to_global, changed_by
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.class_members import user_defined_hash
 from concoord_ray.runtime.coroutines.source import OLDER
 from concoord_ray.runtime.effects import Effects
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
-    ID_BYTES,
     OtherPython,
     behaviour_of,
     behaviour_of_globals,
@@ -53,13 +53,7 @@ from concoord_ray.runtime.pickling.groups.group_data import Loaded, Reader, Writ
 from concoord_ray.runtime.pickling.groups.group_picklers import Reference, loading
 from concoord_ray.runtime.pickling.groups.records import GroupView
 from concoord_ray.runtime.pickling.state.state import StatePickler
-from concoord_ray.runtime.pickling.user_code.code_parts import (
-    NO_PART,
-    full_digest,
-    is_code,
-    is_of_cache,
-    last_name,
-)
+from concoord_ray.runtime.pickling.user_code.code_parts import NO_PART, full_digest, is_code, is_of_cache, last_name
 from concoord_ray.runtime.pickling.user_code.inner_values import values_in
 from concoord_ray.runtime.pickling.user_code.user_code import LOCAL, Code, Library
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, Resolve

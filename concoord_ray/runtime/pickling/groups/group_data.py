@@ -38,6 +38,7 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.errors import StorageError
+from concoord_ray.interpreter.cpython.code_objects import PYTHON
 from concoord_ray.interpreter.cpython.set_layouts import load_layouts
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.execution_marker import mark
@@ -45,7 +46,7 @@ from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.effects import Effects
 from concoord_ray.runtime.hash_numbers import numbering
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython
+from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.groups.cache_sweep import CacheSweeper
 from concoord_ray.runtime.pickling.groups.group_picklers import (

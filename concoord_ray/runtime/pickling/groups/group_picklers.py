@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from typing_extensions import override
 
+from concoord_ray.interpreter.cpython.code_objects import PYTHON
 from concoord_ray.interpreter.cpython.set_layouts import SetRecorder
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.execution_marker import mark
@@ -33,19 +34,13 @@ from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.class_members import find_definition, user_defined_hash
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.runtime.effects import Effects
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON
 from concoord_ray.runtime.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.runtime.pickling.groups.records import GroupView, RecordView
 from concoord_ray.runtime.pickling.python_types.corrections import Corrections, correct, count_keys
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, reduce_container, split_state
 from concoord_ray.runtime.pickling.state.omitted_attributes import is_rebuilt_by_constructor, with_omitted_attributes
 from concoord_ray.runtime.pickling.state.state import Reduce, StatePickler, runs_to_restore
-from concoord_ray.runtime.pickling.user_code.code_parts import (
-    Exports,
-    describe_variable,
-    is_code,
-    is_of_cache,
-)
+from concoord_ray.runtime.pickling.user_code.code_parts import Exports, describe_variable, is_code, is_of_cache
 from concoord_ray.runtime.pickling.user_code.user_code import Code, state_in_code
 from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects

@@ -23,23 +23,18 @@ from weakref import WeakKeyDictionary
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.interpreter.cpython.code_objects import PYTHON
 from concoord_ray.interpreter.cpython.set_layouts import load_layouts
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
-from concoord_ray.protocol.deployments import Fingerprints
+from concoord_ray.protocol.deployments import ID_BYTES, Fingerprints
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import clear_class_caches, is_added_method
 from concoord_ray.runtime.hash_numbers import assign_number, numbering, series
 from concoord_ray.runtime.packages.class_names import name_of
 from concoord_ray.runtime.packages.file_hashes import LIBRARY_MARK, hash_installed
 from concoord_ray.runtime.packages.installed import is_of_library, package_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import (
-    ID_BYTES,
-    PYTHON,
-    OtherPython,
-    received_version,
-    version_of,
-)
+from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, received_version, version_of
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.state.state import StatePickler
 from concoord_ray.runtime.pickling.user_code.code_parts import (

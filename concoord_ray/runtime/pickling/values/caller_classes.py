@@ -17,9 +17,9 @@ from weakref import WeakValueDictionary
 
 from typing_extensions import override
 
+from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.runtime.packages.class_names import found_at, name_of
 from concoord_ray.runtime.pickling.class_versions.code_versions import (
-    ID_BYTES,
     Version,
     received_version,
     set_version,

@@ -31,10 +31,11 @@ from typing import Any
 
 from concoord_ray.interpreter.cpython.set_layouts import order_constants
 from concoord_ray.protocol.commands import plain_arguments
+from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.runtime.context import unpickling_user_code
 from concoord_ray.runtime.hash_numbers import make_numbered_class
 from concoord_ray.runtime.packages.installed import is_of_library, package_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import ID_BYTES, Version, received_version, set_version
+from concoord_ray.runtime.pickling.class_versions.code_versions import Version, received_version, set_version
 from concoord_ray.runtime.pickling.class_versions.pydantic_models import mark_incomplete
 from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
 from concoord_ray.runtime.pickling.cloudpickle_private import (

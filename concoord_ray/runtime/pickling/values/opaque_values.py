@@ -28,12 +28,13 @@ from weakref import WeakValueDictionary
 from typing_extensions import override
 
 from concoord_ray.errors import UnreadableValue
+from concoord_ray.interpreter.cpython.code_objects import PYTHON
 from concoord_ray.protocol.commands import PLAIN_TYPES, Shape, StoredParameter
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed, payload_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import stored_shapes
-from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython, Version
+from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, Version
 from concoord_ray.runtime.pickling.cloudpickle_private import REDUCERS, pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef, is_ref_of_ray
