@@ -20,11 +20,11 @@ from concoord_ray.api.operations import inspection
 from concoord_ray.cli.options import OBJECT_HELP, add_command, add_number, add_output_options, meanings_of
 from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.cli.ps import deadlock_lines, object_lines, older_lines, outgoing_lines, suspended_lines
+from concoord_ray.executor.creation.constructor_arguments import is_field
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.reports import MAX_MEASURED_BYTES, ObjectReport
-from concoord_ray.runtime.pickling.digests.constructor_arguments import is_field
 
 #: The maximum characters shown of an object's repr, and of a key. ``--json`` shows more.
 _REPR_CHARACTERS = 300

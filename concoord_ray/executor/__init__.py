@@ -6,7 +6,7 @@ The replica runs consensus, the log and the leases, so these continue whatever u
       consensus, log, watchdog       user code ── fork ──▶ takes a snapshot
 
 ``process`` is its main loop, whose ``handler`` passes each slot to the ``state_machine``. User code runs there in the
-``sandbox``, and calls Ray and other objects through ``outgoing``.
+``sandbox``, and calls Ray and other objects through ``outgoing``. ``creation`` compares the arguments of constructors.
 
 **A method that crashes or hangs** is handled like this:
 

@@ -19,7 +19,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "concoord_ray"
 #: Packages that must be deterministic. import-linter checks their imports.
-CORE = {"objects", "outgoing", "paxos", "protocol", "replication", "runtime", "state_machine"}
+CORE = {"creation", "objects", "outgoing", "paxos", "protocol", "replication", "runtime", "state_machine"}
 #: Folders with such a name, or inside of those packages, that need not be.
 NOT_CORE = {"api", "coroutines", "net"}
 #: Attributes that lead from Ray's public objects to its private ones.

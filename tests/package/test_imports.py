@@ -155,6 +155,7 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
     assert folders_of(loaded) == {
         "coroutines",
         "cpython",
+        "creation",
         "executor",
         "net",
         "on_ray",

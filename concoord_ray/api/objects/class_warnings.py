@@ -10,6 +10,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from concoord_ray.api.ensembles.ensemble import has_ray
+from concoord_ray.executor.creation.constructor_arguments import differing_fields, is_field, texts_differ
+from concoord_ray.executor.creation.object_settings import IGNORED_LIMIT
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.cluster.environment import mismatched_libraries
 from concoord_ray.protocol.commands import ObjectInfo
@@ -17,8 +19,6 @@ from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
-from concoord_ray.runtime.pickling.digests.constructor_arguments import differing_fields, is_field, texts_differ
-from concoord_ray.runtime.pickling.digests.object_settings import IGNORED_LIMIT
 
 
 class EditedClassWarning(UserWarning):

@@ -36,6 +36,8 @@ from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.pending_call import RELEASES
 from concoord_ray.errors import ConfigurationError, ObjectExists
+from concoord_ray.executor.creation.constructor_arguments import argument_texts, with_default_texts
+from concoord_ray.executor.creation.object_settings import settings_among, with_plain_settings
 from concoord_ray.executor.outgoing.call_arguments import sent_arguments, with_seconds
 from concoord_ray.inputs.durations import as_seconds
 from concoord_ray.inputs.quoting import quoted
@@ -70,8 +72,6 @@ from concoord_ray.runtime.accepted_calls import cannot_create, check_constructor
 from concoord_ray.runtime.class_members import OnClass, is_builtin
 from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.methods import method_flags
-from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
-from concoord_ray.runtime.pickling.digests.object_settings import settings_among, with_plain_settings
 from concoord_ray.runtime.pickling.ray_types.ray_refs import deposit_refs
 from concoord_ray.runtime.pickling.references import check_ensemble, family_keys, mentions_tasks
 from concoord_ray.runtime.pickling.state.probe_pickling import unloadable_variable

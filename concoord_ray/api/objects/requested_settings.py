@@ -7,10 +7,10 @@ from typing import Any
 
 import ray
 
+from concoord_ray.executor.creation.object_settings import setting_texts, settings_among
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.cluster.records.run_plan import NAMESPACE
 from concoord_ray.on_ray.ray_private.worker import is_forked
-from concoord_ray.runtime.pickling.digests.object_settings import setting_texts, settings_among
 
 #: The Ray namespaces that no user has chosen: Serve's, and that of the ``concoord`` command.
 _SHARED_NAMESPACES = "serve", NAMESPACE

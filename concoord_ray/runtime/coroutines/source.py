@@ -267,3 +267,8 @@ def _renamed(constant: Any, old: str, new: str) -> Any:
     if sys.version_info >= (3, 11):
         code = code.replace(co_qualname=_renamed(code.co_qualname, old, new))
     return code
+
+
+def original_constants(code: CodeType) -> tuple[Any, ...]:
+    """Return the constants of bytecode, without attached source lines."""
+    return code.co_consts[:-1] if has_source(code) else code.co_consts

@@ -44,11 +44,6 @@ def _with_source(code: CodeType, file: str) -> CodeType:
     return code.replace(co_consts=(*constants, (MARK, lines) if full_source is None else full_source.as_constant()))
 
 
-def original_constants(code: CodeType) -> tuple[Any, ...]:
-    """Return the constants of bytecode, without attached source lines."""
-    return code.co_consts[:-1] if has_source(code) else code.co_consts
-
-
 def format_traceback(error: BaseException) -> str:
     """Format an exception and its causes as Python does, but without this package's internal frames."""
     root = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)  # No frames yet.

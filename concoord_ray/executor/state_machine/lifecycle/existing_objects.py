@@ -8,6 +8,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from concoord_ray.errors import ObjectExists
+from concoord_ray.executor.creation.constructor_arguments import is_hashed, texts_differ
+from concoord_ray.executor.creation.object_settings import BUILTIN_SETTINGS, IGNORED_LIMIT
 from concoord_ray.executor.state_machine.core.replies import Answer, refuse
 from concoord_ray.executor.state_machine.tables.answers import value
 from concoord_ray.executor.state_machine.tables.groups import Record
@@ -15,8 +17,6 @@ from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OTHER_LIMIT, Create, MethodFlag, any_has
 from concoord_ray.protocol.deployments import HAS_STORED_CLASSES
 from concoord_ray.protocol.family_keys import IDLE_TTL
-from concoord_ray.runtime.pickling.digests.constructor_arguments import is_hashed, texts_differ
-from concoord_ray.runtime.pickling.digests.object_settings import BUILTIN_SETTINGS, IGNORED_LIMIT
 
 
 def answer_if_as_described(record: Record, command: Create) -> Answer:

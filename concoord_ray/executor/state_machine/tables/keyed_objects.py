@@ -12,18 +12,14 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.executor.creation.constructor_arguments import argument_texts, with_default_texts
+from concoord_ray.executor.creation.object_settings import TRACKS_SETTINGS_SINCE, settings_among, with_plain_settings
 from concoord_ray.executor.state_machine.tables.family_records import KeyTemplate
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Group, Record, Running, Unloaded
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name
-from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
-from concoord_ray.runtime.pickling.digests.object_settings import (
-    TRACKS_SETTINGS_SINCE,
-    settings_among,
-    with_plain_settings,
-)
 from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.state.probe_pickling import check_picklable
 from concoord_ray.runtime.safe_repr import identity

@@ -47,6 +47,7 @@ from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.coroutines.contexts import default_of
+from concoord_ray.runtime.coroutines.source import original_constants
 from concoord_ray.runtime.known_tools import (
     is_beartype_wrapper,
     is_function_proxy,
@@ -75,7 +76,6 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import (
     task_parts,
 )
 from concoord_ray.runtime.pickling.references import Reference
-from concoord_ray.runtime.pickling.tracebacks import original_constants
 from concoord_ray.runtime.pickling.value_parts import PLAIN
 from concoord_ray.runtime.safe_repr import annotations_of, identity
 

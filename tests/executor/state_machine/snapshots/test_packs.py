@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from concoord_ray import objects
+from concoord_ray.executor.creation.object_settings import NO_SETTINGS_HISTORY
 from concoord_ray.executor.state_machine.snapshots import packs, snapshot
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import Group, Record, Suspension
@@ -30,7 +31,6 @@ from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.sandboxing import Sandboxing
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.runtime.hash_numbers import assign_number, number_of
-from concoord_ray.runtime.pickling.digests.object_settings import NO_SETTINGS_HISTORY
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import state_of
 from concoord_ray.runtime.pickling.user_code.user_code import Library
 from concoord_ray.runtime.primitives import Primitive

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.executor.creation.constructor_arguments import argument_texts
 from concoord_ray.executor.state_machine.inspection.state_preview import preview, short_repr
 from concoord_ray.runtime import brief_repr
 from concoord_ray.runtime.hash_numbers import rehash_keys
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.pickling.digests import fingerprints, result_digests, state_digests
-from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts
 from concoord_ray.runtime.pickling.paths import path_to
 from concoord_ray.runtime.pickling.state.probe_pickling import fault_of
 from concoord_ray.runtime.pickling.user_code import code_parts

@@ -1,7 +1,7 @@
 """The *settings* of objects: the arguments and options that ``get_if_exists`` refuses to ignore.
 
 Initial contents, such as a counter's value, are no settings, and neither are the arguments of users' classes. Settings
-are compared as texts, like all arguments (``digests.constructor_arguments``).
+are compared as texts, like all arguments (``constructor_arguments``).
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.executor.creation.constructor_arguments import arguments_by_name, is_hashed
 from concoord_ray.runtime.class_members import is_builtin
-from concoord_ray.runtime.pickling.digests.constructor_arguments import arguments_by_name, is_hashed
 
 _OF_SEMAPHORE = {"value": "resize", "holders_only": ""}
 #: By the name of a built-in class: its settings, each with the method that changes it, if there is one.
