@@ -23,7 +23,7 @@ from concoord_ray.interpreter.cpython.variable_uses import NameUses
 from concoord_ray.protocol.checksums import hash_tokens
 from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import hash_text, read_bytecode, source_in
+from concoord_ray.runtime.pickling.class_versions.code_fingerprints import hashes_of_code
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_behind, task_parts
 
@@ -92,7 +92,7 @@ class _SourceWalk:
             for name, hashes in self._hashes.items()
             if changed.isdisjoint(name.split(".")) and name not in changed
         }
-        return _hashes_of_code(self._code), variables
+        return hashes_of_code(self._code), variables
 
     def add_variable(self, name: str, value: Any) -> None:
         """Hash a variable's value, and follow the code in it."""
@@ -229,14 +229,6 @@ class _SourceWalk:
                     self._add_code(function)
             if not functions:
                 self._add_attributes(cls.__name__, {name: member})
-
-
-def _hashes_of_code(parts: list[CodeType | str]) -> dict[str, bytes]:
-    """Hash a sequence of functions and names: by bytecode, and if possible by syntax, which no Python affects."""
-    bytecode = [part if isinstance(part, str) else read_bytecode(part) for part in parts]
-    syntax = [part if isinstance(part, str) else source_in(part, part.co_filename) for part in parts]
-    forms = {f"bytecode {sys.version_info.minor}": bytecode, "syntax": syntax}
-    return {kind: hash_text(repr(texts)) for kind, texts in forms.items() if all(texts)}
 
 
 def _is_dunder(name: str) -> bool:

@@ -20,7 +20,7 @@ import msgspec
 from concoord_ray.api.ensembles.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.objects import import_time_handles
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble, is_lenient, may_call_ray
+from concoord_ray.api.objects.class_description import encode_for_ensemble, is_lenient, may_call_ray
 from concoord_ray.api.objects.class_warnings import (
     has_compared_libraries,
     warn_caller,

@@ -26,7 +26,7 @@ from concoord_ray.api.class_checks.library_classes import (
     is_users_base,
     module_name_in,
 )
-from concoord_ray.api.objects.class_encoding import attach_sources, needs_asyncio, set_lenient, set_refused_methods
+from concoord_ray.api.objects.class_description import needs_asyncio, set_lenient, set_refused_methods
 from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass, find_options
 from concoord_ray.errors import ConfigurationError, NotDeterministic
 from concoord_ray.inputs.quoting import quoted
@@ -39,6 +39,7 @@ from concoord_ray.runtime.coroutines.checks import async_functions, refusals, sh
 from concoord_ray.runtime.methods import check_names, method_flags
 from concoord_ray.runtime.packages.installed import is_of_library, package_of
 from concoord_ray.runtime.packages.pinned import pin
+from concoord_ray.runtime.pickling.class_encoding import attach_sources
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.function_caches import make_replicable
 from concoord_ray.runtime.typed import Options, Typed

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from concoord_ray.api.class_checks.library_classes import class_to_send
 from concoord_ray.api.names import or_default
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.class_description import encode_for_ensemble
 from concoord_ray.api.objects.versions import edited_stored_classes, has_had_class, lookup_fingerprints
 from concoord_ray.on_ray.caller.expected_class import EXPECTED_CLASS, Expectation
 from concoord_ray.on_ray.caller.handle import Handle

@@ -15,18 +15,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from types import FunctionType
 from typing import Any
-from weakref import WeakSet
 
 from concoord_ray.runtime.class_members import OnClass, functions_in
 from concoord_ray.runtime.coroutines.source import lines_of_file, parse_file
 from concoord_ray.runtime.packages.class_names import found_at, full_name_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
+from concoord_ray.runtime.pickling.class_encoding import is_complete
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.cloudpickle_private import global_names
 from concoord_ray.runtime.safe_repr import annotations_of
-
-#: The classes for which ``is_complete`` has returned True.
-_complete: WeakSet[type] = WeakSet()
 
 
 def imported_class(full_name: str) -> type | None:
@@ -40,16 +35,6 @@ def find_class(full_name: str) -> type | None:
     with suppress(ModuleNotFoundError):  # Another program has stored the values.
         importlib.import_module(full_name.partition(":")[0])
     return imported_class(full_name)
-
-
-def is_complete(cls: type) -> bool:
-    """Return whether all globals that a class uses are defined. They may not be while its module is still running."""
-    if cls not in _complete:
-        for function in sent_functions(cls):
-            if set(global_names(function.__code__)) - function.__globals__.keys() - vars(builtins).keys():
-                return False
-        _complete.add(cls)
-    return True
 
 
 def hinted_classes(cls: type) -> dict[str, type]:

@@ -19,15 +19,15 @@ from functools import lru_cache
 from weakref import WeakKeyDictionary
 
 from concoord_ray.api.objects.stored_classes import hinted_classes
+from concoord_ray.protocol.checksums import hash_text
 from concoord_ray.protocol.deployments import Fingerprints
 from concoord_ray.runtime.coroutines.source import parse_file
 from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
     fingerprint_of_functions,
     fingerprints_without,
-    hash_text,
 )
-from concoord_ray.runtime.pickling.class_versions.code_versions import CodeGraph, code_used_by, version_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import code_used_by, version_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 
 #: The results of ``source_of_own``, each with the id of the version for which it holds.
@@ -61,7 +61,7 @@ def _hinted_in_version(cls: type) -> list[type]:
     """Return the classes in a class's version that are hints of its parameters, or that only hints refer to."""
     of_parameters = hinted_classes(cls).values()
     used = code_used_by(cls)
-    vertices = CodeGraph(cls, follows_annotations=True).vertices
+    vertices = code_used_by(cls, follows_annotations=True)
     classes = (each for each in vertices if isinstance(each, type) and each not in cls.__mro__)
     return [each for each in classes if each in of_parameters or each not in used]
 

@@ -23,14 +23,13 @@ from concoord_ray.api.class_checks.library_classes import (
     with_package_hash,
 )
 from concoord_ray.api.ensembles.ensemble import advising_take_over
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble, is_lenient
+from concoord_ray.api.objects.class_description import encode_for_ensemble, is_lenient
 from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
 from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
 from concoord_ray.api.objects.deploying import checked_release, prepare_for, refuse_if_skipped
 from concoord_ray.api.objects.lookup import handle_of
 from concoord_ray.api.objects.script_classes import OF_SCRIPT
-from concoord_ray.api.objects.versions import migrate_fingerprints
 from concoord_ray.api.outgoing_calls import moving_calls
 from concoord_ray.client.call_sites import current_site
 from concoord_ray.client.client_thread import Client
@@ -55,6 +54,7 @@ from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.packages.installed import package_of
 from concoord_ray.runtime.packages.pinned import pin
+from concoord_ray.runtime.pickling.class_comparison import migrate_fingerprints
 from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.values.values import encode

@@ -7,21 +7,19 @@ A **part** is the object's class, a stored class, or a variable that the code mu
 
 from __future__ import annotations
 
-import io
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from types import FunctionType
 from typing import Any
 
 import msgspec
 
 from concoord_ray.api.class_checks.library_classes import LIBRARY, class_to_send
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble, fingerprints_for, imports_unchanged
+from concoord_ray.api.objects.class_description import encode_for_ensemble, fingerprints_for, imports_unchanged
 from concoord_ray.api.objects.script_classes import OF_SCRIPT, Relation, relation_of
 from concoord_ray.api.objects.spare_classes import spare_classes
-from concoord_ray.api.objects.stored_classes import find_class, hinted_classes, imported_class, is_complete
+from concoord_ray.api.objects.stored_classes import find_class, hinted_classes, imported_class
 from concoord_ray.api.objects.unchanged_source import source_of_own, source_of_stored
 from concoord_ray.errors import NoSuchObject, OtherVersion, UpgradeRefused
 from concoord_ray.interpreter.cpython.code_objects import PYTHON
@@ -31,22 +29,15 @@ from concoord_ray.protocol.commands import ListVersions, Upgrade
 from concoord_ray.protocol.deployments import OWN_CLASS, CodePart, Deployment, Fingerprints, HeldClass, ObjectVersions
 from concoord_ray.protocol.reports import decode_upgrade_report
 from concoord_ray.runtime.class_members import is_builtin
-from concoord_ray.runtime.packages.class_names import found_at
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
-    exact_fingerprint,
-    fingerprint_of_functions,
-    fingerprints_of,
-    received_fingerprints,
-)
-from concoord_ray.runtime.pickling.class_versions.code_versions import code_used_by, version_of
-from concoord_ray.runtime.pickling.class_versions.migration_ids import versions_of_migrate
-from concoord_ray.runtime.pickling.class_versions.mutated_variables import fingerprint_of_digest, mutated_variables
+from concoord_ray.runtime.pickling.class_comparison import PickledClasses, fingerprints_of_tables, migrate_fingerprints
+from concoord_ray.runtime.pickling.class_encoding import is_complete
+from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.cloudpickle_private import CopyingUnpickler
-from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 logger = logging.getLogger(__name__)
+
+_PICKLES = PickledClasses(pickle_of_parts)
 
 
 def has_had_class(handle: Handle[Any], cls: type) -> bool:
@@ -188,13 +179,6 @@ def describe_deployment(
     return Deployment(parts, migrate_fingerprints(migrate), _may_hide_edit(handle, versions, cls), spares), unclear
 
 
-def migrate_fingerprints(migrate: Callable[[Any], object]) -> Fingerprints:
-    """Return the version of a ``migrate`` function, followed by its fingerprints."""
-    # Only functions have versions. A version covers the closure, so wrap a partial or a method in a lambda.
-    function: Any = migrate if isinstance(migrate, FunctionType) else lambda: migrate
-    return *versions_of_migrate(function), *fingerprints_of(function)
-
-
 def _own_class(handle: Handle[Any], versions: ObjectVersions, cls: type) -> CodePart:
     """Return the part for an object's class. If only this process can tell that it is current, add the object's id."""
     fingerprints = _fingerprints_with_id(cls)
@@ -235,7 +219,7 @@ def _other_versions(
     versions = read_versions(handle, with_stored=name != OWN_CLASS, pickles=(name,), is_quick=is_lookup)
     if versions is None:
         return tuple(ids)
-    fingerprints_in = partial(_fingerprints_of_pickle, with_functions=is_lookup)
+    fingerprints_in = partial(_PICKLES.fingerprints, with_functions=is_lookup)
     ours = fingerprints_in(local.encoded)  # Unpickled too, since that changes caches and Ray tasks.
     pickles = {each.id: each.pickled for each in versions.classes.get(name, [])}
     return tuple(class_id for class_id in ids if ours.isdisjoint(fingerprints_in(pickles.get(class_id, b""))))
@@ -258,29 +242,13 @@ def _relations(
     for each in (with_pickles or versions).classes.get(name, []):
         # There is no pickle after a change of Python, which the upgrade has to repair.
         if each.id in others and each.pickled:
-            held = call_or_empty(ClassTable({}).load, each.pickled)
+            held = call_or_empty(_PICKLES.load, each.pickled)
             defines_object = cls.__module__ == "__main__"
             if isinstance(held, type):
                 relations.add(relation_of(local, held, defines_object=defines_object))
             else:  # It needs libraries that this process lacks, or other versions of them.
                 relations.add(Relation.EDIT if defines_object else Relation.UNCLEAR)
     return relations
-
-
-def _fingerprints_of_pickle(pickled: bytes, *, with_functions: bool) -> set[bytes]:
-    if not pickled:
-        return set()
-    try:
-        cls = ClassTable({}).load(pickled)
-        fingerprints = set(received_fingerprints(cls, _copy_of_task))
-        return fingerprints | {fingerprint_of_functions(cls)} if with_functions else fingerprints
-    except Exception:  # Whatever unpickling raises. A class that needs other libraries than ours is another version.
-        logger.debug("A version of a class cannot be loaded here.", exc_info=True)
-        return set()
-
-
-def _copy_of_task(data: bytes) -> Any:
-    return CopyingUnpickler(io.BytesIO(pickle_of_parts(data))).load()
 
 
 def _may_hide_edit(handle: Handle[Any], versions: ObjectVersions, cls: type) -> bool:
@@ -292,19 +260,7 @@ def _may_hide_edit(handle: Handle[Any], versions: ObjectVersions, cls: type) -> 
     if not local.may_call_ray or versions.current[OWN_CLASS][1:] or local.about.class_id in versions.current[OWN_CLASS]:
         return False
     (held,) = (read_versions(handle, pickles=(OWN_CLASS,)) or versions).classes[OWN_CLASS]
-    imported: list[Any] = []
-
-    def load_task(data: bytes) -> Any:
-        task = _copy_of_task(data)
-        used = code_used_by(task[0])
-        imported.extend(code for code in used if found_at(code.__module__, getattr(code, "__qualname__", "")) is code)
-        return task
-
-    def fingerprint_of(pickled: bytes) -> bytes:
-        return exact_fingerprint(ClassTable({}).load(pickled), load_task)
-
-    theirs = call_or_empty(fingerprint_of, held.pickled)
-    return bool(imported) and theirs == call_or_empty(fingerprint_of, local.encoded)
+    return _PICKLES.differ_only_in_imports(held.pickled, local.encoded)
 
 
 def _variables(versions: ObjectVersions, cls: type) -> Iterator[CodePart]:
@@ -313,9 +269,8 @@ def _variables(versions: ObjectVersions, cls: type) -> Iterator[CodePart]:
     names = sorted(fingerprints.keys() - {OWN_CLASS})
     # An object that has recorded no fingerprints of a variable still has the digest of its initial value.
     initial = {name: versions.variables[name] for name in names if versions.variables.get(name)}
-    unrecorded = initial.keys() - versions.current.keys()
-    variables = mutated_variables(cls) if unrecorded else {}
+    tables = fingerprints_of_tables(cls, {name: initial[name] for name in initial.keys() - versions.current.keys()})
     for name in names:
-        held = [fingerprint_of_digest(name, initial[name])] if name in unrecorded and variables[name].is_table else []
+        held = [tables[name]] if name in tables else []
         others = tuple(each for each in held if each not in fingerprints[name])
         yield CodePart(name, fingerprints[name], others, is_variable=True)

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.class_description import encode_for_ensemble
 from concoord_ray.protocol.commands import MethodFlag, needs_log
 from tests.executor.state_machine.log import Log, calling, creation, refused, result
 

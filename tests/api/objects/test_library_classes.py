@@ -22,8 +22,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api.objects import class_encoding
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects import class_description
+from concoord_ray.api.objects.class_description import encode_for_ensemble
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.testing import local
 
@@ -299,7 +299,7 @@ def test_the_same_files_in_another_environment_are_no_edit(shop: Path, tmp_path:
 def test_an_object_without_a_package_hash_gets_no_warning(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     models = importlib.import_module(f"{shop.name}.models")
     with monkeypatch.context() as as_in_rc3:
-        as_in_rc3.setattr(class_encoding, "with_package_hash", lambda _, location: location)
+        as_in_rc3.setattr(class_description, "with_package_hash", lambda _, location: location)
         concoord.replicated(models.Till).options(name="till").remote()
     assert _deploy(models).concoord_info().version == 1
 

@@ -26,7 +26,7 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.class_description import encode_for_ensemble
 from concoord_ray.protocol.commands import MethodFlag
 from tests.executor.state_machine.log import calling, creation
 from tests.integration.waiting import until

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import ast
 import dataclasses
-import hashlib
 import inspect
 import linecache
 import sys
@@ -23,7 +22,7 @@ from typing_extensions import override
 
 from concoord_ray.interpreter.cpython.code_objects import comparison_key, instructions_in_hex, nested_code
 from concoord_ray.interpreter.cpython.variable_uses import changed_by
-from concoord_ray.protocol.deployments import ID_BYTES
+from concoord_ray.protocol.checksums import hash_text
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.coroutines.source import attached_source, find_source, has_source
@@ -216,11 +215,6 @@ def _is_generated(cls: type, name: str, member: Any) -> bool:
     return function.__code__.co_filename == "<string>" and hasattr(sys.modules.get(cls.__module__), "__file__")
 
 
-def hash_text(text: str) -> bytes:
-    """Return the fingerprint of a text."""
-    return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=ID_BYTES).digest()
-
-
 # The ways to read a function.
 
 
@@ -304,3 +298,11 @@ def _read_attached_lines(code: CodeType) -> str:
         constants = frozenset(comparison_key(each) for each in inner.co_consts[:-1] if type(each) is not CodeType)
         parts.append((lines, constants, sorted(inner.co_names), _signature(inner)))
     return _ordered_text(parts)
+
+
+def hashes_of_code(parts: list[CodeType | str]) -> dict[str, bytes]:
+    """Hash a sequence of functions and names: by bytecode, and if possible by syntax, which no Python affects."""
+    bytecode = [part if isinstance(part, str) else read_bytecode(part) for part in parts]
+    syntax = [part if isinstance(part, str) else source_in(part, part.co_filename) for part in parts]
+    forms = {f"bytecode {sys.version_info.minor}": bytecode, "syntax": syntax}
+    return {kind: hash_text(repr(texts)) for kind, texts in forms.items() if all(texts)}

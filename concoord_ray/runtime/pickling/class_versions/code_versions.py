@@ -433,9 +433,12 @@ def required_packages(cls: type) -> set[str]:
     return {module.partition(".")[0] for module in modules} - {PACKAGE, ""}
 
 
-def code_used_by(code: Any) -> list[Any]:
-    """Return a class or function, and all classes and functions that it uses and that are sent by value."""
-    return CodeGraph(code).vertices
+def code_used_by(code: Any, *, follows_annotations: bool = False) -> list[Any]:
+    """Return a class or function, and all classes and functions that it uses and that are sent by value.
+
+    ``follows_annotations`` adds the classes that only annotations name.
+    """
+    return CodeGraph(code, follows_annotations=follows_annotations).vertices
 
 
 # The parts of a class or function that are hashed for its version.

@@ -17,13 +17,13 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray.interpreter.cpython.variable_uses import changed_by
+from concoord_ray.protocol.checksums import hash_text
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.coroutines.source import SCOPES, parse_file
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_digests import FULL_BUDGET, digest
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
     fingerprints_of,
-    hash_text,
     is_library_function,
     syntax_text,
 )

@@ -1,7 +1,6 @@
-"""Serialize a class for an ensemble: its pickle, the flags of its methods, and its version and origin (``About``).
+"""Describe a class for an ensemble: its pickle, the flags of its methods, and its version and origin (``About``).
 
-User classes are normally pickled by value, and built-in classes such as ``Lock`` by name. Async functions also carry
-their source text, which the replicas need to make suspended calls part of a snapshot.
+User classes are normally pickled by value, and built-in classes such as ``Lock`` by name.
 """
 
 from __future__ import annotations
@@ -31,27 +30,14 @@ from concoord_ray.on_ray.caller.actor_compatibility import option_of_method, wit
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
 from concoord_ray.protocol.deployments import OWN_CLASS, Fingerprints
 from concoord_ray.runtime.class_members import OnClass, functions_in, is_builtin
-from concoord_ray.runtime.coroutines.checks import (
-    async_functions,
-    check_asyncio,
-    source_mismatches,
-    with_its_file,
-    without_source,
-)
-from concoord_ray.runtime.coroutines.source import has_async_code, has_source, needs_source
+from concoord_ray.runtime.coroutines.checks import async_functions, check_asyncio, without_source
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import fingerprints_of
-from concoord_ray.runtime.pickling.class_versions.code_versions import (
-    recompute_version,
-    required_packages,
-    sent_functions,
-    version_of,
-)
-from concoord_ray.runtime.pickling.class_versions.mutated_variables import mutated_variables
+from concoord_ray.runtime.pickling.class_comparison import fingerprints_of_parts
+from concoord_ray.runtime.pickling.class_encoding import encode_with_sources
+from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages, sent_functions, version_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.tracebacks import clear_source_cache, with_source
 from concoord_ray.runtime.pickling.values.values import encode_class
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
@@ -147,9 +133,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         # Even a plain method may start a task, so every method needs the event loop.
         methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
     if goes_by_value(cls):
-        attach_sources(cls)  # The decorator missed helpers defined after the class, and code from ``%autoreload``.
-        recompute_version(cls)
-        pickled = encode_class(cls)  # Again, now with the sources.
+        pickled = encode_with_sources(cls)  # Again, since the first pickle may lack sources.
         class_id = version_of(cls).id
     else:  # The pickle has only the class's name.
         class_id = hashlib.blake2b(pickled + encode_message(methods), digest_size=16).digest()
@@ -180,8 +164,7 @@ def fingerprints_for(cls: type) -> dict[str, Fingerprints]:
         return {OWN_CLASS: ()}
     encoded = _last_encoded[cls].encoded
     if cls not in _fingerprints or _fingerprints[cls][0] != encoded:
-        variables = {name: variable.fingerprints for name, variable in mutated_variables(cls).items()}
-        _fingerprints[cls] = encoded, {OWN_CLASS: fingerprints_of(cls), **variables}
+        _fingerprints[cls] = encoded, fingerprints_of_parts(cls)
     return _fingerprints[cls][1]
 
 
@@ -193,26 +176,6 @@ def _mentions_remote(cls: type) -> bool:
 def may_call_ray(cls: type) -> bool:
     """Return whether a class that was just encoded may make outgoing calls."""
     return _last_encoded[cls].may_call_ray
-
-
-def attach_sources(cls: type) -> None:
-    """Attach source text to a class's async functions and generators. Raises NotDeterministic if it is out of date.
-
-    Afterwards the source files may safely be edited, and Ray may send the class to a node that lacks them.
-    """
-    functions = sent_functions(cls)
-    if not any(has_async_code(function.__code__) for function in functions):  # Generators alone need no source.
-        return
-    codes = {
-        function: with_its_file(function)  # Restores a file name that ``%autoreload`` has dropped.
-        for function in functions
-        if needs_source(function.__code__) and not has_source(function.__code__)
-    }
-    if reasons := [reason for code in codes.values() for reason in source_mismatches(code)]:
-        clear_source_cache()  # So that a retry rereads the files, which the user may revert.
-        raise NotDeterministic("\n".join(reasons))
-    for function, code in codes.items():
-        function.__code__ = with_source(code)
 
 
 def needs_asyncio(cls: type) -> bool:
