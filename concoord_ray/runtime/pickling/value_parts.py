@@ -138,6 +138,14 @@ def consists_of_dict(cls: type) -> bool:
     return all(_PICKLING_HOOKS.isdisjoint(vars(base)) for base in bases)
 
 
+def pickles_its_attributes(cls: type) -> bool:
+    """Return whether no base of a class customizes its pickle, except as a frozen dataclass with slots does."""
+    hooks = _PICKLING_HOOKS - {"__slots__"}
+    members = (vars(base)[name] for base in cls.__mro__[:-1] for name in hooks.intersection(vars(base)))
+    is_generated = all(type(member) is FunctionType and member.__module__ == "dataclasses" for member in members)
+    return is_generated and cls not in copyreg.dispatch_table
+
+
 def is_iterator(cls: type) -> bool:
     """Return whether a class is one of Python's built-in iterators."""
     return hasattr(cls, "__next__") and cls.__module__ in ("builtins", "itertools", "_collections")

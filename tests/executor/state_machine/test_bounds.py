@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 from typing import Any
@@ -218,12 +219,29 @@ class Report:
         return self.text * 2
 
 
+class Slotted:
+    __slots__ = ("missing", "text")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Frozen:
+    text: str
+
+
 class Reporter:
     def __init__(self) -> None:
         self.last = Report("y" * 6_000)
 
     def report(self) -> Report:
         return self.last
+
+    def slotted(self) -> Slotted:
+        slotted = Slotted()
+        slotted.text = self.last.text
+        return slotted
+
+    def frozen(self) -> Frozen:
+        return Frozen(self.last.text)
 
     def cached(self) -> Report:
         report = Report("y" * 1_500)
@@ -234,7 +252,9 @@ class Reporter:
         return self, "y" * 1_500
 
 
-@pytest.mark.parametrize(("method", "n_executed"), [("report", 2), ("cached", 5), ("itself", 5)])
+@pytest.mark.parametrize(
+    ("method", "n_executed"), [("report", 2), ("slotted", 2), ("frozen", 2), ("cached", 5), ("itself", 5)]
+)
 def test_the_attributes_of_results_count_within_one_batch(method: str, n_executed: int) -> None:
     """A cached property does not count, since a read may fill it on one replica. ``self`` is sent as a handle."""
     log = log_with(max_unacknowledged_bytes=10_000)
