@@ -22,6 +22,7 @@ from concoord_ray.interpreter.cpython.data_flow import (
 )
 
 _ASSIGNMENTS = Action.SET_VARIABLE, Action.SET_ATTRIBUTE
+_LEN = Value(Root.GLOBAL, "len")
 #: The methods with which a bounded memo makes room.
 _EVICTING = frozenset({"clear", "pop", "popitem", "move_to_end"})
 _WARNING = frozenset({"warn", "warning", "warn_explicit", "error"})
@@ -76,7 +77,7 @@ def _fills_memo(store: Operation, operations: Sequence[Operation]) -> bool:
     if variable is None or not (is_default or store.action is Action.SET_ITEM) or len(store.arguments) != 2:
         return False
     key, value = store.arguments
-    if not _is_computed(value) or _is_made_from(value, variable):
+    if not _is_computed(value) or _is_made_from(value, variable) or _counts(store, operations):
         return False
     items = variable.then(ITEM), variable.then("get").then(CALL), variable.then("setdefault").then(CALL)
     changed = filter(None, map(changed_value, operations))
@@ -91,6 +92,19 @@ def _fills_memo(store: Operation, operations: Sequence[Operation]) -> bool:
     is_blank = value.name == BARE_CALL and not value.parent.steps  # Such as ``Account()``.
     is_used = is_returned or (is_read and (key.root is Root.CONSTANT or not is_blank))
     return is_used and (is_read or (Action.TEST, variable) in uses)
+
+
+def _counts(store: Operation, operations: Sequence[Operation]) -> bool:
+    """Return whether a store numbers its keys, or updates a value in every call, whereas a memo computes on a miss.
+
+    Examples are ``IDS[key] = len(IDS)``, and ``COUNTS[key] = (lookup(key) or 0) + 1``.
+    """
+    value = store.arguments[-1]
+    if value == _LEN.then(CALL):
+        measured = (each.arguments for each in operations if each.action is Action.CALL and each.target == _LEN)
+        return all(arguments == (changed_value(store),) for arguments in measured)
+    updates = (each for each in operations if each.action is Action.IN_PLACE and each.target == value)
+    return store.is_certain and (value.root is Root.COMPUTED or any(each.is_certain for each in updates))
 
 
 def _is_computed(value: Value) -> bool:

@@ -38,7 +38,8 @@ def inline_helpers(
         assert type(callee) is Callee
         in_caller = partial(_with_arguments, _arguments_of(call, callee))
         for each in inline_helpers(called, resolver, is_helper, *callers):
-            operation = _rewritten(each.operation, in_caller)._replace(detour=0)
+            is_certain = call.is_certain and each.operation.is_certain
+            operation = _rewritten(each.operation, in_caller)._replace(detour=0, is_certain=is_certain)
             if operation.action is not Action.RETURN:
                 found.append(each._replace(operation=operation))
             elif _is_lookup(operation.target):

@@ -121,6 +121,8 @@ class Operation(NamedTuple):
     keywords: tuple[str, ...] | None = ()
     #: If it is in the body of an ``if`` that has no ``else``, no branches and no result: that body's offset. Else 0.
     detour: int = 0
+    #: Whether it happens in every call that returns: no branch, loop or earlier ``return`` skips it.
+    is_certain: bool = False
 
 
 @functools.lru_cache(maxsize=4096)
@@ -199,6 +201,7 @@ class _Interpreter:
         self._any_time = dict(variables)
         self._line = code.co_firstlineno
         self._detour = 0
+        self._is_certain = True
         #: The keywords of the next call, in Python 3.11 and 3.12.
         self._keywords: tuple[str, ...] = ()
         self._operations: list[Operation] = []
@@ -208,12 +211,15 @@ class _Interpreter:
         lines = dict(dis.findlinestarts(self._code))
         jumps: dict[int, _State] = {}  # By offset, the state in which earlier instructions jump there.
         has_ended = False
+        may_have_left = False
         steps = list(dis.get_instructions(self._code))
         detours = _find_detours(steps)
         for step in steps:
             self._detour = detours.get(step.offset, 0)
             self._line = lines.get(step.offset) or self._line
             jumped = jumps.pop(step.offset, None)
+            may_have_left |= has_ended and jumped is None  # An exception handler begins.
+            self._is_certain = not may_have_left and all(target < step.offset for target in jumps)
             if has_ended:
                 self._stack, self._variables = jumped or _State([], dict(self._any_time))
             elif jumped is not None:
@@ -223,11 +229,13 @@ class _Interpreter:
                 jumps[step.argval] = _join_states(jumps.get(step.argval, state), state)
             self._execute(step)
             has_ended = step.opname.startswith(_ENDS)
+            may_have_left |= step.opname.startswith("RETURN_") and has_ended
         for inner in self._code.co_consts:
             if type(inner) is CodeType:
                 variables = {name: self._any_time.get(name, UNKNOWN) for name in inner.co_freevars}
                 nested = _Interpreter(inner, variables, self._closure.intersection(inner.co_freevars)).run()
-                self._operations += (operation for operation in nested if operation.action is not Action.RETURN)
+                nested = [operation for operation in nested if operation.action is not Action.RETURN]
+                self._operations += (operation._replace(is_certain=False) for operation in nested)
         return self._operations
 
     def _state_after_jump(self, step: dis.Instruction) -> _State:
@@ -257,7 +265,9 @@ class _Interpreter:
         keywords = arguments.pop().origin if op.endswith("_KW") else self._keywords
         self._keywords = ()
         is_unpacking = op.endswith("_EX")
-        operation = Operation(Action.CALL, callee, self._line, tuple(arguments), keywords, self._detour)
+        operation = Operation(
+            Action.CALL, callee, self._line, tuple(arguments), keywords, self._detour, self._is_certain
+        )
         self._operations.append(operation._replace(arguments=(), keywords=None) if is_unpacking else operation)
         is_comprehension = type(callee.origin) is CodeType and callee.origin.co_name in _COMPREHENSIONS
         self._stack.append(COMPREHENSION if is_comprehension else callee.then(CALL if arguments else BARE_CALL))
@@ -390,4 +400,4 @@ class _Interpreter:
         return [self._stack.pop() if self._stack else UNKNOWN for _ in range(count)][::-1]
 
     def _record(self, action: Action, target: Value, *arguments: Value) -> None:
-        self._operations.append(Operation(action, target, self._line, arguments, detour=self._detour))
+        self._operations.append(Operation(action, target, self._line, arguments, (), self._detour, self._is_certain))
