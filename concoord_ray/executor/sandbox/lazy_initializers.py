@@ -9,13 +9,19 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from types import FrameType
+from types import FrameType, MemberDescriptorType
 from typing import Any
 
-from concoord_ray.interpreter.cpython.variable_uses import changed_by, directly_assigned_attributes
+from concoord_ray.interpreter.cpython.variable_uses import (
+    NameUses,
+    assigns_to_global,
+    changed_by,
+    directly_assigned_attributes,
+)
 from concoord_ray.protocol.tags import PACKAGE
 
 _CACHED_FUNCTION = type(functools.cache(len))
+_MISSING = object()
 
 
 def may_run_once(frame: FrameType) -> bool:
@@ -28,16 +34,31 @@ def may_run_once(frame: FrameType) -> bool:
     variables = list(namespace.values())
     classes = [value for value in (first, type(first), *variables) if issubclass(type(value), type)]
     members = (namespace.get(code.co_name), *(inspect.getattr_static(cls, code.co_name, None) for cls in classes))
-    if any(_is_cache_of(member, frame) for member in members):
-        return True
     is_singleton = first is not None and any(value is first for value in (*classes, *variables))
-    if is_singleton and directly_assigned_attributes(code):
+    if any(_is_cache_of(member, frame, is_singleton=is_singleton) for member in members):
         return True
+    uses = NameUses(code)
+    changed = set(changed_by(code))
+    # The attributes of an ordinary instance end with the object, even if a global or a class has the same name.
+    own = {name for name in changed & uses.read_attributes() if _is_own_attribute(first, name)}
+    is_alias = any(inspect.getattr_static(first, name) is value for name in own for value in variables)
+    if is_alias or (is_singleton and (own or directly_assigned_attributes(code))):
+        return True
+    if not assigns_to_global(code):
+        changed -= own.difference(uses.loaded_globals(), code.co_freevars)
     scopes = namespace, code.co_freevars, *map(vars, classes)
-    return any(name in scope for name in changed_by(code) for scope in scopes)
+    return any(name in scope for name in changed for scope in scopes)
 
 
-def _is_cache_of(member: Any, frame: FrameType) -> bool:
+def _is_own_attribute(instance: Any, name: str) -> bool:
+    """Return whether an attribute is in a slot, or in an instance's ``__dict__`` and not also its class's value."""
+    of_class = inspect.getattr_static(type(instance), name, _MISSING)
+    return type(of_class) is MemberDescriptorType or inspect.getattr_static(instance, name, _MISSING) is not of_class
+
+
+def _is_cache_of(member: Any, frame: FrameType, *, is_singleton: bool) -> bool:
+    if type(member) is functools.cached_property:
+        return is_singleton and getattr(member.func, "__code__", None) is frame.f_code
     if type(member) in (classmethod, staticmethod):
         member = member.__func__
     elif type(member) is property:

@@ -126,6 +126,19 @@ class Tool:
     @functools.cache
     def method(self): return ask()
     def run(self): self.output = ask()
+    def __init__(self): self.versions, self.history, self.shared = {}, [], VERSIONS
+    def in_alias(self):
+        if not self.shared: self.shared["tool"] = ask()
+    def in_singletons_dict(self):
+        if not self.versions: self.versions["tool"] = ask()
+    @functools.cached_property
+    def lazy(self): return ask().strip
+    def record(self): self.history.append(ask())
+def history(): pass
+class Slotted:
+    __slots__ = ("outputs",)
+    def __init__(self): self.outputs = []
+    def run(self): self.outputs.append(ask())
 TOOL = Tool()
 """
 
@@ -145,6 +158,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None
     [
         *("decorated", "in_global", "in_dict", "in_closure", "in_named_class"),
         *("Tool.in_class", "TOOL.in_singleton", "Tool.static", "TOOL.method"),
+        *("TOOL.in_singletons_dict", "TOOL.lazy", "Tool().in_alias"),
     ],
 )
 def test_a_program_that_runs_once_per_process_is_not_refused(run: Callable[[str], None], call: str) -> None:
@@ -152,7 +166,7 @@ def test_a_program_that_runs_once_per_process_is_not_refused(run: Callable[[str]
     run(f"{call}()")
 
 
-@pytest.mark.parametrize("call", ["ask", "Tool().run"])
+@pytest.mark.parametrize("call", ["ask", "Tool().run", "Tool().lazy", "Tool().record", "Slotted().run"])
 def test_a_program_that_runs_in_each_call_is_refused(run: Callable[[str], None], call: str) -> None:
     with pytest.raises(concoord.NotDeterministic, match="starts the program"):
         run(f"{call}()")
