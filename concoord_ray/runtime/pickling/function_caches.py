@@ -35,6 +35,8 @@ _MISSING = object()
 _UNSTORABLE = NotImplemented
 #: The ``CommandCache.version`` of a cache that wraps a callable other than a plain function.
 _UNVERSIONED = b""
+#: The ``RULES_VERSION`` before which ``cache_info`` gives counts that lack the stored results.
+_OMITS_COUNTS_SINCE = 14
 
 
 class CommandCache:
@@ -143,11 +145,11 @@ class CommandCache:
         entries[key] = _UNSTORABLE
 
     def cache_info(self) -> Any:
-        """Return the size of the cache. Hits and misses are not counted, since most reads run on one replica only."""
-        text = "cache_info() counts no hits or misses of earlier calls on a replica. Count them in an attribute."
-        warnings.warn(text, RuntimeWarning, stacklevel=2)
+        """Return the size of the cache. Its hits and misses are None, since most reads run on one replica only."""
         info = self._temporary_cache().cache_info()
         call = executing()
+        if call is not None and call.effects.rules_version >= _OMITS_COUNTS_SINCE:
+            info = info._replace(hits=None, misses=None)
         n_of_object = 0 if call is None else len(self._entries_of_object(call))
         return info._replace(currsize=info.currsize + len(self.entries) + n_of_object)
 

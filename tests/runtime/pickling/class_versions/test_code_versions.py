@@ -635,23 +635,23 @@ class Shop:
     assert client.call(shop, "sell") == (22, 2)
 
 
-def test_objects_share_the_results_for_plain_arguments_and_cache_info_warns_that_it_lacks_hits(load: Load) -> None:
+def test_objects_share_the_results_for_plain_arguments_and_cache_info_gives_no_wrong_counts(load: Load) -> None:
     source = """import concoord_ray, functools, struct
 runs = []
 run = functools.cache(lambda key: runs.append(1) or len(runs))
 class Stats:
     def __init__(self, other=None): self.other = other
     def call(self, key): return run(key or struct.Struct("i")), run.cache_info().currsize
+    def counts(self): return run.cache_info()[:2]
     @concoord_ray.readonly
     def peek(self, key): return run(key)
 """
     client, cls = AlwaysRestoredLog().open(), load(source).Stats
     one = client.create(cls)
     two = client.create(cls, Handle(one))
-    with pytest.warns(RuntimeWarning, match="counts no hits") as caught:
-        told = [client.call(each, "call", key) for key in ((1, "a"), range(1), None) for each in (one, two, one)]
+    told = [client.call(each, "call", key) for key in ((1, "a"), range(1), None) for each in (one, two, one)]
     assert told == [(1, 1), (1, 1), (1, 1), (2, 2), (3, 2), (2, 2), (4, 2), (5, 2), (6, 2)]  # No Struct is kept.
-    assert caught[0].lineno == 6
+    assert client.call(one, "counts") == (None, None)
     assert result(client.read(one, "peek", range(1))) == 2
     assert refused(client.read(one, "peek", 9)) == "ProtocolViolation", "a miss has to be stored by a command"
 
