@@ -35,7 +35,7 @@ class Callback(Primitive):
     #: The context variables that the function will see, if there are any.
     context: Context | None = None
     #: If this is the first of the callbacks that a burst has left over: the state machine's ``bursts.Streak``.
-    streak: tuple[int, ...] | None = None
+    streak: tuple[Any, ...] | None = None
 
     def __init__(
         self, owner: Any, function: Callable[..., object], args: tuple[Any, ...], context: Context | None

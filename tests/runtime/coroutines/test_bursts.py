@@ -43,6 +43,10 @@ class Busy:
             await asyncio.sleep(0)
             self.n_steps += 1
 
+    async def sleep_and_spin(self, count: int) -> None:
+        await asyncio.sleep(0.001)
+        await self.spin(count)
+
     async def _draw(self) -> tuple[float, float]:
         return random.random(), np.random.random()
 
@@ -58,13 +62,21 @@ class LeadersLog(Log):
         self.machine = StateMachine("here", on_user_code=SANDBOX.seed_generators)
         self.rules_version = rules_version
         self.time_slice: tuple[int, ...] = ()
+        #: How many slots the leader has yet to execute when it proposes one.
+        self.lag = 0
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        now_ns = self.time_ns
+        slot = self.machine.next_slot
         batch = Batch(
-            now_ns, now_ns, entries, rules_version=self.rules_version, entropy=bytes(32), time_slice=self.time_slice
+            self.time_ns,
+            self.time_ns,
+            entries,
+            applied_below=slot - self.lag,
+            rules_version=self.rules_version,
+            entropy=bytes(32),
+            time_slice=self.time_slice,
         )
-        self.machine.apply_batch(self.machine.next_slot, batch)
+        self.machine.apply_batch(slot, batch)
         return self.machine.take_applied().replies
 
 
@@ -105,11 +117,19 @@ def test_a_loop_that_goes_on_for_long_gets_few_steps() -> None:
 
 def test_a_slot_that_was_stamped_during_a_burst_does_not_make_its_steps_look_short() -> None:
     log = LeadersLog()
+    log.lag = 1
+    assert steps_by_slot(log, "spin", 39, every_s=0.001) == [27, 4, 4, 4]
+
+
+@pytest.mark.parametrize(("method", "n_steps"), [("spin", 27 + 10 * 167), ("sleep_and_spin", 27)])
+def test_only_the_first_bursts_of_a_command_need_no_time_slice(method: str, n_steps: int) -> None:
+    log = LeadersLog()
     client = log.open()
     busy = client.create(Busy)
-    client.park(busy, "spin", 200)
-    log.pass_time(0.001)
-    assert log.machine.objects[busy].instance.n_steps == 27
+    client.park(busy, method, 10**6)
+    for _ in range(20):
+        log.pass_time(0.002)
+    assert log.machine.objects[busy].instance.n_steps == n_steps
 
 
 def test_a_snapshot_keeps_the_streak() -> None:
