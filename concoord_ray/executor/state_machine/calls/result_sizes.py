@@ -71,17 +71,17 @@ def _items_of(value: Any) -> Collection[Any] | None:
         return tuple(tuple.__iter__(value))
     if kind is OpaqueValue:  # Its bytes have come through the log, so they are the same on all replicas.
         return value.data, *value.parts
-    layout = _layout_of(kind) if type(kind) is type else None  # A metaclass could run code for the lookup.
-    if layout is None or not is_attribute_dict(attributes := vars(value) if kind.__dictoffset__ else {}):
+    counted = _counted_attributes(kind) if type(kind) is type else None  # A metaclass could run code for the lookup.
+    if counted is None or not is_attribute_dict(attributes := vars(value) if kind.__dictoffset__ else {}):
         return None
-    items = [attributes[name] for name in sorted(attributes.keys() - layout.caches)]
-    for slot in layout.slots:
+    items = [attributes[name] for name in sorted(attributes.keys() - counted.caches)]
+    for slot in counted.slots:
         with contextlib.suppress(AttributeError):  # The slot is empty.
             items.append(slot.__get__(value))
     return items
 
 
-class _Layout(NamedTuple):
+class _CountedAttributes(NamedTuple):
     """Where the instances of a class have their data."""
 
     slots: list[MemberDescriptorType]
@@ -90,15 +90,15 @@ class _Layout(NamedTuple):
 
 
 @cached_by_class
-def _layout_of(kind: type) -> _Layout | None:
-    """Return the layout of a user's class. None if none of its attributes count."""
+def _counted_attributes(kind: type) -> _CountedAttributes | None:
+    """Return the attributes that count in an instance of a user's class. None if none do."""
     bases = kind.__mro__[:-1]
     is_plain = consists_of_dict(kind) or (all(map(_is_users, bases)) and pickles_its_attributes(kind))
     if not (is_plain and _is_users(kind)):
         return None
     slots = [vars(base)[name] for base in bases for name in sorted(vars(base))]
     slots = [member for member in slots if type(member) is MemberDescriptorType and member.__objclass__ in bases]
-    return _Layout(slots, describe_on_replica(kind, type_name(kind)).cached)
+    return _CountedAttributes(slots, describe_on_replica(kind, type_name(kind)).cached)
 
 
 def _is_users(kind: type) -> bool:
