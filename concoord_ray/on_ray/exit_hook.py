@@ -89,8 +89,18 @@ def _hook_into_ray() -> None:
     from concoord_ray.on_ray.ray_private.shutdown import before_shutdown  # noqa: PLC0415
 
     before_shutdown(_leave)
-    before_all_hooks(lambda: _leave(is_final=False))
+    before_all_hooks(_begin_exit)
     at_exit[ExitStep.SAVE_STATE] = _leave
+
+
+def _begin_exit() -> None:
+    """Save a driver's archives. In a worker, skip the exit steps: the gateway ends its session when it is gone."""
+    from concoord_ray.on_ray.ray_private.worker import is_forked, is_worker  # noqa: PLC0415
+
+    if is_worker() and not is_forked():
+        at_exit.clear()  # Ray has stopped by now. Any use of it would end the process before the program's hooks.
+    else:
+        _leave(is_final=False)
 
 
 def _shut_down_ray() -> None:
@@ -105,7 +115,7 @@ def _leave(*, is_final: bool = True) -> None:
     """Bring the saved state up to date, if this process is a driver that is connected to Ray."""
     from concoord_ray.on_ray.ray_private.worker import is_worker, worker_id  # noqa: PLC0415
 
-    if worker_id() and not is_worker():
+    if not is_worker() and worker_id():
         from concoord_ray.on_ray.handover.driver_exit import leave, save_archives  # noqa: PLC0415
 
         if is_final:

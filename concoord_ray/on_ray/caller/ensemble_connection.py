@@ -144,7 +144,7 @@ class EnsembleConnection:
             boot,
             discovery,
             description,
-            is_wanted=self._is_connected if relay else lambda: ray_connection_id() == connection_id,
+            is_wanted=self._is_connected,  # This does not use Ray's core, which is gone while a worker exits.
             gateway=gateway_index(node_id),
             start_gateway=None if self._is_inherited else self._start_gateway,
             is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(connection_id),
