@@ -18,7 +18,7 @@ from typing import Any
 import ray
 
 from concoord_ray.on_ray.ray_private import find, signs_of_change
-from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER
+from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER, RefSubclass
 
 #: The names of this package's modules begin with this.
 _OURS = "concoord_ray."
@@ -106,7 +106,7 @@ def on_drop(ref: ray.ObjectRef[Any], dropped: Callable[[], None]) -> None:
         find(RAYS_WORKER, _ADD_DROPPED)(ref, lambda _: dropped())
 
 
-class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
+class RefAlias(RefSubclass):
     """A second ref with the id and the owner of ``original``, so that a subclass can override ``__await__``.
 
     Ray's functions treat it as the original, and it is pickled as the original.
@@ -138,15 +138,6 @@ class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
     def __reduce__(self) -> tuple[Any, ...]:
         self.on_passed()
         return operator.getitem, ((self.shared(),), 0)  # A process without this package can load that.
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, ray.ObjectRef) and other.binary() == self.binary()
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self) -> int:
-        return hash(self.original)
 
     def __repr__(self) -> str:
         return repr(self.original)

@@ -282,7 +282,21 @@ def before_disconnect(leave: Callable[[], None]) -> bool:
     return True
 
 
-class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
+class RefSubclass(ray.ObjectRef):  # type: ignore[type-arg]
+    """The base of this package's refs. Ray's refs are equal only if their classes are, and these if their ids are."""
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ray.ObjectRef) and other.binary() == self.binary()
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = ray.ObjectRef.__hash__
+
+
+class ReadyRef(RefSubclass):
     """An ObjectRef that is resolved from the start. Its pickle contains the value, so no process has to keep it."""
 
     __slots__ = ("_parts",)
