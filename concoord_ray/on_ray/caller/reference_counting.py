@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.client_thread import Client, Finalizer
 from concoord_ray.client.fast_path import in_background
 from concoord_ray.client.pending_call import RELEASES, PendingCall
@@ -37,6 +38,8 @@ logger = logging.getLogger(__name__)
 #: A process that has sent handles waits this long before it exits, so that the receivers can register their references.
 _HANDOVER_S = 0.5
 _POLL_S = 0.002
+#: A Ray task registers only for a handle that it has had for this long.
+_SHORT_TASK_S = 1.0
 
 _numbers = itertools.count(1)
 #: The objects for which this process has sent a token (see ``CountedReference``) that another process may still hold.
@@ -69,6 +72,7 @@ class CountedReference:
         "_is_permanent",
         "_lock",
         "_pid",
+        "_received_at_s",
         "_received_token",
         "_referring_job",
         "_registration",
@@ -81,6 +85,7 @@ class CountedReference:
         self._handle_ref = HandleRef(object_id, 0 if token is None else next(_numbers))
         #: The token that came with the handle. It is held until this process has registered.
         self._received_token = token
+        self._received_at_s = time.monotonic()
         #: The call that registers this process's reference, once it is sent.
         self._registration: PendingCall | None = None
         #: The token that this process sends to others.
@@ -107,11 +112,13 @@ class CountedReference:
     def register(self, client: Client, *, at_once: bool = False) -> None:
         """Register this process's reference in the log, and drop the received token once that is confirmed.
 
-        This runs before each call, and does not wait for the reply. Until the process has a session it does nothing, so
-        that a task that makes a single call costs no extra command. The token keeps the object alive meanwhile.
-        ``at_once`` registers even without a session, for the handles in a call's result. A finalizer unregisters later.
+        This runs before each call, and does not wait for the reply. It does nothing until the process has a session, or
+        in a short Ray task, whose call would queue behind the extra command. The token keeps the object alive
+        meanwhile. ``at_once`` registers in any case, for the handles in a call's result. A finalizer unregisters later.
         """
         if self._received_token is None or self._pid != os.getpid():  # Nothing to register, or this is a forked child.
+            return
+        if not (at_once or is_resident() or self._registration) and self._is_new:
             return
         with self._lock:
             if self._registration is None and (at_once or client.tracker.session_id):
@@ -119,6 +126,10 @@ class CountedReference:
                 self._registration = _update_references(client, ReferenceChange.ADD, (self._handle_ref,), current_job())
             elif self._registration is not None and isinstance(self._registration.outcome, Reply):
                 self._received_token = None
+
+    @property
+    def _is_new(self) -> bool:
+        return time.monotonic() < self._received_at_s + _SHORT_TASK_S
 
     def prepare_pickle(self, connection: Callable[[], EnsembleConnection]) -> tuple[str, Any] | None:
         """Make sure that the object survives while its handle is pickled for another process.

@@ -96,6 +96,20 @@ def test_an_object_is_deleted_with_its_last_handle(here: LocalEnsemble) -> None:
     assert objects(here) == ["Counter"]
 
 
+def test_a_task_registers_a_received_handle_only_once_it_has_had_it_for_a_while(
+    here: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reference_counting, "is_resident", lambda: False)
+    lock, counter = here.make(Lock), here.make(Counter)
+    received = []
+    for handle, short_task_s in ((lock, 1000.0), (counter, 0.0)):
+        monkeypatch.setattr(reference_counting, "_SHORT_TASK_S", short_task_s)
+        received.append(reference_counting.CountedReference(handle.concoord_info().object_id, "a token"))
+        received[-1].register(here.client)
+    del lock, counter, handle
+    assert objects(here) == ["Counter"]  # On Ray, the token would keep the lock.
+
+
 def test_short_lived_objects_leave_nothing_behind(here: LocalEnsemble) -> None:
     most = 0
     for _ in range(500):
