@@ -147,7 +147,7 @@ class _LocalConnection(EnsembleConnection):
     def __init__(self, plan: Plan, clock: Clock, *, restarts: bool) -> None:
         self.plan = plan
         self.client = _SteppingClient(plan.boot(Role.CLIENT, 0), clock, restarts=restarts)
-        self.needs_gateway = set()
+        self.is_taskless = {}
         self.make_ref = self._make_ref
 
     def _make_ref(self, call: PendingCall, finished: Callable[[], None]) -> LocalRef:

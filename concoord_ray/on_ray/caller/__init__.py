@@ -8,6 +8,7 @@
 - ``spawned_children``: passes the cluster's address to spawned children. ``ray_connection``: connects to the cluster.
 - ``object_refs``: the ``ObjectRef``s that ``.remote()`` returns. ``gateway_refs``: refs backed by a gateway's task.
 - ``several_refs``: the refs of a call with ``num_returns``. ``awaited_refs``: refs that detect a cancelled await.
+- ``worker_refs``: what a worker needs to resolve a ref itself after ``.remote()`` has returned.
 - ``loop_budget``: decides whether ``.remote()`` may block an event loop to wait for its reply.
 - ``ref_arguments``: ``ObjectRef``s among the arguments of a call. ``stored_refs``: refs in the replicated state.
 - ``ref_values``: replaces such arguments by their values, for a caller that waits.

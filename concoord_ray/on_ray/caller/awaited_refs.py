@@ -448,8 +448,11 @@ class AnsweredRef(RefAlias):
         super().__init__(ref)
         self._call = call
 
-    def __await__(self) -> Generator[Any, None, Any]:
+    def _wait(self) -> Generator[Any, None, None]:
         yield  # Otherwise a loop of such calls would starve other tasks.
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        yield from self._wait()
         with contextlib.suppress(Exception):  # The original ref raises the error, wrapped as Ray does.
             result = self._call.result()
             if not isinstance(result, ray.exceptions.RayError):  # Ray raises these even if a method returns them.

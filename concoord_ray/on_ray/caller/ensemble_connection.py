@@ -88,6 +88,7 @@ from concoord_ray.runtime.context import executing
 
 if TYPE_CHECKING:
     from concoord_ray.on_ray.caller.relay import Relay
+    from concoord_ray.on_ray.caller.worker_refs import ExitGuard
 
 logger = logging.getLogger(__name__)
 
@@ -158,9 +159,10 @@ class EnsembleConnection:
         self.client.start()
         if known.members and not self._is_inherited:  # Ask the GCS for the gateway while the client connects.
             self.client.learn(gcs.find_gateway(plan, gateway_index(node_id)))
-        #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
-        #: Later refs of these methods come from the gateway.
-        self.needs_gateway: set[str] = set()
+        #: By method name, whether a ref may be taskless before its result is known. True while every result of
+        #: ``.remote()`` was simple, and no ref was pickled before it had its value.
+        self.is_taskless: dict[str, bool] = {}
+        self.exit_guard: ExitGuard | None = None  # The newest, if this is a worker that has had such a ref.
         self.loop_budget = LoopBudget()  # Decides whether ``.remote()`` may briefly block an event loop.
         #: The gateway that this process last used, and its actor handle. One assignment sets both, for other threads.
         self._gateway: tuple[Member | None, Any] = None, None

@@ -6,16 +6,16 @@ There are two kinds of ref:
   (``client.gateway_connection``). Ray reports whether such a ref was resolved, cancelled or dropped, so the call can be
   cancelled. With Ray Client, a **relay** actor in the cluster acts for this process.
 - A **taskless ref** is cheaper: this process resolves it itself. It is used if nothing is left to cancel: the reply
-  came before ``.remote()`` returns, or a driver's call can neither park (block in its object) nor is held back behind
+  came before ``.remote()`` returns, or the call can neither park (block in its object) nor is held back behind
   unresolved ref arguments. On an event loop, ``loop_budget`` decides whether to wait for the reply.
 
 A taskless ref's value is copied into every task that gets the ref, and Ray counts no references inside it. So it is
 only for a **simple** result: small, and without handles. Any other result goes through the gateway, so that Ray stores
 it if it is large, and counts the token that keeps its unnamed objects alive (``reference_counting.token_for``). A
-driver has to choose before it knows the result. If it chose a taskless ref and the result is not simple, the gateway
-puts the value into the object store. The driver then holds the handles while the ref exists, and uses gateway refs for
-later calls of that method. Only a driver may resolve a ref later: Ray stops a worker's core without notice, and a
-thread that used it then would crash the process.
+caller that does not wait has to choose before it knows the result. A driver expects a simple result, and a worker does
+so once the method has returned one (``worker_refs``). If a result is not simple after all, the gateway puts the value
+into the object store. The caller then holds the handles while the ref exists, and uses gateway refs for later calls of
+that method.
 
 Throughout, ``finished`` is the callback that frees a call's place in the in-flight window, and drops its handles.
 """
@@ -25,6 +25,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -55,6 +56,7 @@ from concoord_ray.on_ray.caller.awaited_refs import (
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.caller.gateway_refs import Resolved, new_ref
 from concoord_ray.on_ray.caller.reference_counting import token_for
+from concoord_ray.on_ray.caller.worker_refs import ExitGuard, PendingRef
 from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs
 from concoord_ray.on_ray.ray_private.worker import is_ray_client, is_worker
 from concoord_ray.protocol.client_messages import Reply
@@ -102,6 +104,9 @@ def start_for_ref(
     def finished() -> None:
         window.leave(call)
         handles.clear()
+        method = _method_of(call)
+        if method not in connection.is_taskless and is_result(call.outcome) and not call.flags & _CANCELLABLE:
+            connection.is_taskless.setdefault(method, _is_simple(call))
         if span is not None:
             span.end(call.outcome, client.off_loop)
 
@@ -166,7 +171,7 @@ def _start_on_loop(
 ) -> ray.ObjectRef[Any]:
     """Start a call on an event loop. Wait briefly for the reply if the ``LoopBudget`` allows blocking the loop.
 
-    Return a taskless ref if a simple result arrives in time, and otherwise a gateway ref. Both cost the loop time, so
+    Return a resolved ref if a simple result arrives in time. Waiting and an unresolved ref both cost the loop time, so
     report that time to the budget, which learns for each method whether waiting is cheaper. The *fast path* sends the
     call from this thread, bypassing the client's thread.
     """
@@ -186,7 +191,7 @@ def _start_on_loop(
     has_waited = call.entry is not None
     began_s = time.perf_counter()
     ref = _start(connection, call, finished, None)  # If the call was already sent, it is not sent twice.
-    budget.used_gateway(method, time.perf_counter() - began_s)
+    budget.used_unresolved_ref(method, time.perf_counter() - began_s)
     if has_waited and call.flags & _ACQUIRES and is_worker() and isinstance(ref, AwaitedRef):
         ref.follow_pending_cancellation()  # A ``ray.cancel`` during the wait found no gateway task to cancel.
     return ref
@@ -222,30 +227,38 @@ def _start_with_cheapest_ref(
 
     - A driver's call that can neither park nor acquire gets a taskless ref at once, which its reply resolves later.
     - Any other call waits briefly. If a simple result arrives in time, a taskless ref is created with that value.
+    - A worker's call that can neither park nor acquire then gets a taskless ref too.
     - Otherwise the call gets a gateway ref, which is the only kind that ``ray.cancel`` reaches.
     """
     client = connection.client
+    taskless_refs = connection.taskless_refs
+    in_worker = is_worker()
     # A call is held back while it, or an earlier call, waits for ref arguments. ``ray.cancel`` must be able to stop it.
-    # ``connection.needs_gateway`` has the methods that have returned a result that was not simple.
-    needs_gateway = _method_of(call) in connection.needs_gateway or client.tracker.is_held_back(call)
-    if not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.taskless_refs is not None:
-        return _start_taskless(connection, connection.taskless_refs, call, finished)
+    is_cancellable = call.flags & _CANCELLABLE or client.tracker.is_held_back(call)
+    may_resolve_later = not is_cancellable and connection.is_taskless.get(_method_of(call), not in_worker)
+    if may_resolve_later and not in_worker and taskless_refs is not None:
+        ref = taskless_refs.new()
+        call.on_end = partial(_resolve, connection, ref.binary(), finished, lambda _: None)
+        client.begin(call)
+        return ref
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _ACQUIRES else _WAIT_FOR_REPLY_S
     if client.tracker.session_id is None:  # The first call also has to open a session.
         wait_s += _WAIT_FOR_SESSION_S
     has_ended = client.run_briefly(call, wait_s)
-    if has_ended and _is_simple(call) and connection.taskless_refs is not None:
-        ref = connection.taskless_refs.ready(_value_of(call))
+    if has_ended and _is_simple(call) and taskless_refs is not None:
+        ref = taskless_refs.ready(_value_of(call))
         finished()
         call.is_received = True  # The caller has the result, so any grant must not be undone.
         if call.flags & _ACQUIRES and getattr(call.outcome, "outcome", None) is Outcome.VALUE:
             return ItemRef(ref, call)
         return ref
+    if may_resolve_later and _is_simple(call) and taskless_refs is not None:
+        return _pending_ref(connection, taskless_refs, call, finished)
     return by_gateway(connection, call, finished)
 
 
 def _is_simple(call: PendingCall) -> bool:
-    """Return whether the result of a call that has ended may be copied freely: it is small, and has no handles."""
+    """Return whether a call's result, if any, may be copied freely: it is small, and has no handles."""
     reply = call.outcome
     return not isinstance(reply, Reply) or (len(reply.payload) < _LARGE_BYTES and not has_handles(reply))
 
@@ -276,16 +289,50 @@ def _method_of(call: PendingCall) -> str:
     return call.command.method if type(call.command) is Call else type(call.command).__name__
 
 
-def _start_taskless(
+def _pending_ref(
     connection: EnsembleConnection, taskless_refs: TasklessRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
-    """Send a driver's call that cannot park, and return a taskless ref that is resolved when the call completes.
+    """Return a taskless ref for a worker's call that has begun. The ref is resolved when the call completes."""
+    guard = connection.exit_guard
+    if guard is None or not guard.enter(call):
+        guard = connection.exit_guard = ExitGuard(connection.client, call, partial(_start_gateway_task, connection))
+    prefer_gateway = partial(connection.is_taskless.update, {_method_of(call): False})
+    ref = PendingRef(taskless_refs.new(), call, taskless_refs, prefer_gateway)
+    first = threading.Lock()  # The call may end just while this thread subscribes.
+
+    def resolved(status_reply: bytes | None) -> None:
+        ref.resolved(status_reply)
+        guard.leave(call)
+
+    def ended(call: PendingCall) -> None:
+        call.on_end = None
+        if first.acquire(blocking=False):
+            _resolve(connection, ref.binary(), finished, resolved, call)
+
+    call.on_end = ended  # Before reading ``outcome``: ``end`` sets ``outcome``, then reads ``on_end``.
+    if call.outcome is not None:
+        ended(call)
+    return ref
+
+
+def _start_gateway_task(connection: EnsembleConnection, placeholder: PendingCall) -> None:
+    """Start a task on the gateway that is pending until ``placeholder`` has ended."""
+    _plain_gateway_ref(connection, placeholder, lambda: None, None).future()  # Ray would print an unread error.
+
+
+def _resolve(
+    connection: EnsembleConnection,
+    key: bytes,
+    finished: Callable[[], None],
+    resolved: Callable[[bytes | None], None],
+    call: PendingCall,
+) -> None:
+    """Give the taskless ref ``key`` the result of a call that has ended, and pass its status reply to ``resolved``.
 
     A result that turns out not to be simple is put into the object store through the gateway.
     """
-    client = connection.client
-    ref = taskless_refs.new()
-    key = ref.binary()
+    taskless_refs = connection.taskless_refs
+    assert taskless_refs is not None
 
     def store() -> None:
         try:
@@ -297,21 +344,17 @@ def _start_taskless(
             if is_open:
                 taskless_refs.resolve(key, _value_of(call), gateway and gateway.store.remote, _handles_of(call))
         finished()
+        resolved(None)
 
-    def ended(call: PendingCall) -> None:
-        if not _is_simple(call):
-            connection.needs_gateway.add(_method_of(call))
-            client.off_loop(store)  # On a helper thread, since it blocks.
-            return
-        finished()
-        if type(call.outcome) is Reply and call.outcome.outcome is PLAIN:  # Only Python's builtin types.
-            taskless_refs.resolve(key, _value_of(call))
-        else:  # Ray's pickler may take locks, which must not block the client's event loop.
-            client.off_loop(lambda: taskless_refs.resolve(key, _value_of(call)))
-
-    call.on_end = ended
-    client.begin(call)
-    return ref
+    if not _is_simple(call):
+        connection.is_taskless[_method_of(call)] = False
+        connection.client.off_loop(store)  # On a helper thread, since it blocks.
+        return
+    finished()
+    if type(call.outcome) is Reply and call.outcome.outcome is PLAIN:  # Only Python's builtin types.
+        resolved(taskless_refs.resolve(key, _value_of(call)))
+    else:  # Ray's pickler may take locks, which must not block the client's event loop.
+        connection.client.off_loop(lambda: resolved(taskless_refs.resolve(key, _value_of(call))))
 
 
 def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:

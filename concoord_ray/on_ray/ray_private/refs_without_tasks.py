@@ -21,7 +21,7 @@ import ray
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.ray_private import find, signs_of_change
-from concoord_ray.on_ray.ray_private.worker import ReadyRef, StoredValue, before_disconnect
+from concoord_ray.on_ray.ray_private.worker import ReadyRef, StoredValue, before_disconnect, is_worker
 
 logger = logging.getLogger(__name__)
 
@@ -95,9 +95,10 @@ class TasklessRefs:
     process) the status reply that an owner would send. The core worker passes the value on to every reader, in any
     process. This class is thread-safe without a lock.
 
-    ``new`` and ``resolve`` are only for drivers. In a worker process Ray stops the core worker without notice, and the
-    process crashes if another thread uses the core worker then. Also, Ray never reports that an actor has dropped such
-    a ref, so the value would stay in memory. A worker may ``fill`` a ref, but only while it ``is_referenced``.
+    Ray stops a worker's core without notice unless the worker has a pending task, and the process ends if another
+    thread uses the core then. So a worker must have such a task from ``new`` until ``resolve``. Without it, the worker
+    may ``fill`` a ref, but only while it ``is_referenced``. Ray never reports that another process has dropped such a
+    ref. So its value stays in memory, unless that process has got a copy from ``fill``.
     """
 
     def __init__(self) -> None:
@@ -180,10 +181,11 @@ class TasklessRefs:
         finally:
             self._in_use.discard(use)
 
-    def resolve(self, key: bytes, value: Any, store: _Store | None = None, retained: object = None) -> None:
+    def resolve(self, key: bytes, value: Any, store: _Store | None = None, retained: object = None) -> bytes | None:
         """Set the value of a ref that ``new`` has returned. ``key`` is the ref's ``binary()``.
 
-        Call this once per ref. It has no effect after ``ray.shutdown``.
+        Call this once per ref. It has no effect after ``ray.shutdown``. Without ``store``, return the status reply,
+        which contains the value.
 
         With ``store``, the value goes into the object store, and ``retained`` (the handles in the value) is kept alive
         as long as the ref. ``store`` starts a task on this node that calls ``store_for_owner``, and this call waits for
@@ -193,9 +195,12 @@ class TasklessRefs:
         try:
             self._in_use.add(key)  # Makes ``ray.shutdown`` wait for this call.
             status_reply = None if self._is_closed or store is None else self._store(key, value, store, retained)
-            if not self._is_closed:
-                self._register(key, ray.ObjectRef.nil(), self._address, status_reply or self.status_reply_with(value))
-                del self._unresolved[key]
+            if self._is_closed:
+                return None
+            status_reply = status_reply or self.status_reply_with(value)
+            self._register(key, ray.ObjectRef.nil(), self._address, status_reply)
+            del self._unresolved[key]
+            return status_reply if store is None else None
         finally:
             self._in_use.discard(key)
 
@@ -238,7 +243,8 @@ class TasklessRefs:
             while lingering and time.monotonic() > lingering[0].since_s + _HANDOVER_S:
                 lingering.popleft()  # Dropping the entry unpins the buffer, and releases those handles.
             with self.in_use() as is_open:
-                if not is_open:  # ``ray.shutdown`` has begun.
+                # A worker's main thread ends just after its core has stopped, and long before ``ray.shutdown``.
+                if not (is_open and (threading.main_thread().is_alive() or not is_worker())):
                     continue
                 for key in tuple(self._stored):
                     if not self.is_referenced(key):

@@ -502,7 +502,7 @@ def a_call_that_waits_while_its_object_is_killed(kind: Kind) -> Any:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.program.__name__)
 def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.on_ray.ray_private.refs_without_tasks._HANDOVER_S", 0.0)
-    connection_to(ensemble.name).needs_gateway.clear()  # As in a new driver.
+    connection_to(ensemble.name).is_taskless.clear()  # As in a new driver.
     assert (case.program(ACTORS), case.program(REPLICATED)) == (case.of_actor, case.of_replicated)
     page = (Path(__file__).parents[3] / "docs" / "from-ray.md").read_text()
     assert case.documented_as in " ".join(page.split())

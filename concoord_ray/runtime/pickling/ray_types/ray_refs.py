@@ -26,6 +26,7 @@ _OBJECT_REFS = frozenset(
         "AwaitedRef",
         "GrantRef",
         "ItemRef",
+        "PendingRef",
         "ReadyRef",
         "LocalRef",
         "LocalAwaitedRef",
