@@ -45,6 +45,7 @@ from tests.bench.pollers import beside_pollers
 from tests.bench.refs import awaited_calls, first_calls, remote_calls
 from tests.bench.rest import at_rest
 from tests.bench.values import library_results, ordinary_values
+from tests.bench.workers import worker_calls
 from tests.deploy.hosts import run_isolated
 
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
@@ -380,6 +381,7 @@ def main() -> None:
     parser.add_argument("--arguments", action="store_true", help="only calls with arrays of up to 10 MB")
     parser.add_argument("--tasks", action="store_true", help="only a method that awaits Ray tasks")
     parser.add_argument("--inside", action="store_true", help="only awaits, clocks and sets in a method; bulk methods")
+    parser.add_argument("--workers", action="store_true", help="only .remote() in async actors and in tasks")
     parser.add_argument("--callers", action="store_true", help="only the calls of up to 16 processes")
     parser.add_argument("--keys", type=int, nargs="?", const=100_000, metavar="N", help="only a restart with N keys")
     parser.add_argument("--objects", nargs="?", const="all", choices=["all", *MEASURES], help="only objects' calls")
@@ -412,6 +414,7 @@ def main() -> None:
         "arguments": lambda: next_to_the_floor("bench", rounds),
         "tasks": lambda: awaited_tasks("bench", rounds),
         "inside": lambda: inside_methods("bench", rounds),
+        "workers": lambda: worker_calls("bench", rounds),
         "callers": lambda: many_callers("bench", rounds),
         "objects": lambda: object_calls("bench", rounds, options.objects),
         "keys": lambda: many_objects("bench", options.keys),
@@ -441,6 +444,7 @@ def main() -> None:
                     f"(targets 60 and 150)"
                 )
                 found += remote_calls("bench", rounds)
+                found += worker_calls("bench", rounds)
                 found += _goals(rounds)
                 found += ordinary_values("bench", rounds)
                 found += comparisons()
