@@ -34,7 +34,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.roles.messaging.wire import Result
-from concoord_ray.runtime.pickling.references import mentions_objects, mentions_refs
+from concoord_ray.runtime.references import mentions_objects, mentions_refs
 
 #: A function that makes the handle for a replicated object in a result, from the ensemble's name and the object's
 #: description.

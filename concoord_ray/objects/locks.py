@@ -62,8 +62,8 @@ from concoord_ray.runtime.methods import (
     releases,
     with_block,
 )
-from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.primitives import Alarm, Contention, Held, Pin, Primitive, Waiter
+from concoord_ray.runtime.references import Reference
 from concoord_ray.runtime.tail_calls import check_may_acquire
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue

@@ -27,7 +27,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, OwnedHandle, awaited_actor, dead_actor
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass
-from concoord_ray.runtime.pickling.values.values import Objects
+from concoord_ray.runtime.references import Objects
 from concoord_ray.runtime.safe_repr import identity
 
 #: The size of Ray's ids of actors.

@@ -36,10 +36,9 @@ from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
-from concoord_ray.runtime.pickling.references import mentions_objects
 from concoord_ray.runtime.pickling.values.task_arguments import encode_for_task
-from concoord_ray.runtime.pickling.values.values import Objects
 from concoord_ray.runtime.primitives import Primitive, StoresTimes
+from concoord_ray.runtime.references import Objects, mentions_objects
 
 #: The maximum number of unfinished calls of one object.
 MAX_CALLS = 250_000

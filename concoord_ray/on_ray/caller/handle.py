@@ -59,7 +59,7 @@ from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, check_name_is_unambiguous, no_method
 from concoord_ray.runtime.packages.pinned import pin
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
-from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.references import Reference
 
 if TYPE_CHECKING:
     from concoord_ray.client.pagination import KeyIterator

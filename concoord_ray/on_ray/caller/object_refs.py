@@ -62,7 +62,7 @@ from concoord_ray.on_ray.ray_private.worker import is_ray_client, is_worker
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag, Outcome
 from concoord_ray.protocol.outgoing import keys_in
-from concoord_ray.runtime.pickling.references import mentions_objects
+from concoord_ray.runtime.references import mentions_objects
 
 if TYPE_CHECKING:
     from concoord_ray.on_ray.caller.ref_arguments import RefArguments

@@ -12,7 +12,7 @@ from concoord_ray.executor.outgoing.call_arguments import sent_arguments
 from concoord_ray.on_ray.caller.methods import Method, named_in_handle
 from concoord_ray.on_ray.caller.ref_values import resolve_refs, resolve_refs_async
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.runtime.pickling.references import check_ensemble
+from concoord_ray.runtime.references import check_ensemble
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -12,9 +12,9 @@ from typing import Any
 
 from concoord_ray.runtime.context import AlwaysPicklable, CallContext, executing
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
-from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values.values import builtin_pickle
 from concoord_ray.runtime.primitives import Primitive
+from concoord_ray.runtime.references import Reference
 
 #: Matches the pickle of each NaN, which equals no copy of itself.
 _NAN = re.compile(rb"G[\x7f\xff][\xf0-\xff]")

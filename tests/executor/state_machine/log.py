@@ -32,9 +32,9 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
-from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.values import caller_classes, values
 from concoord_ray.runtime.pickling.values.exceptions import decode_exception
+from concoord_ray.runtime.references import Reference
 
 SECOND_NS = 1_000_000_000
 

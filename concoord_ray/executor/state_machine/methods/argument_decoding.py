@@ -30,10 +30,11 @@ from concoord_ray.runtime.context import CallContext, current, executing
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
 from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
-from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, proxy_of
+from concoord_ray.runtime.pickling.references import proxy_of
 from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.runtime.pickling.values.unpickling import Factories
 from concoord_ray.runtime.read_only_effects import ReadEffects
+from concoord_ray.runtime.references import OF_ANOTHER_ENSEMBLE
 
 #: The positional and the keyword arguments of a call.
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]

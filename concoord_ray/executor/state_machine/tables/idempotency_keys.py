@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.protocol.commands import CallKey, Outcome
-from concoord_ray.runtime.pickling.references import mentions_objects
+from concoord_ray.runtime.references import mentions_objects
 
 #: A result up to this size, such as a number or an id, stays as long as its key, and does not count towards the limit.
 SMALL_RESULT_BYTES = 64

@@ -75,8 +75,8 @@ from concoord_ray.runtime.pickling.ray_types.ray_tasks import (
     task_behind,
     task_parts,
 )
-from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.pickling.value_parts import PLAIN
+from concoord_ray.runtime.references import Reference
 from concoord_ray.runtime.safe_repr import annotations_of, identity
 
 #: The class of a function with ``functools.lru_cache``.

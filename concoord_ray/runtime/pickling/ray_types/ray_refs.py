@@ -16,7 +16,7 @@ from typing_extensions import override
 from concoord_ray.protocol.outgoing import RefResult, SentRef
 from concoord_ray.protocol.tags import stored, tagged
 from concoord_ray.runtime.context import AlwaysPicklable
-from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.references import Reference
 
 _OBJECT_REFS = frozenset(
     {

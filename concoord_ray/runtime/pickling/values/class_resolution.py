@@ -48,7 +48,6 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
     pickled_name,
 )
 from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
-from concoord_ray.runtime.pickling.references import Placeholder
 from concoord_ray.runtime.pickling.values.unpickling import (
     IMPORTED,
     KNOWN,
@@ -58,6 +57,7 @@ from concoord_ray.runtime.pickling.values.unpickling import (
     import_name,
     version_from,
 )
+from concoord_ray.runtime.references import Placeholder
 
 #: Classes by ``Version.full_name``.
 Names = Mapping[str, Any]

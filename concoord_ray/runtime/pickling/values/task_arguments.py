@@ -11,8 +11,8 @@ from concoord_ray.protocol.outgoing import ACTOR_ARGUMENT
 from concoord_ray.protocol.tags import tagged
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef
-from concoord_ray.runtime.pickling.references import Reference
-from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, encode
+from concoord_ray.runtime.pickling.values.values import ValuePickler, encode
+from concoord_ray.runtime.references import Objects, Reference
 
 
 def encode_for_task(value: Any, refs: list[Any], objects: Callable[[], Objects]) -> bytes:

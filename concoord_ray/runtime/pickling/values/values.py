@@ -87,8 +87,8 @@ from concoord_ray.runtime.pickling.python_types.dropped_attributes import (
 from concoord_ray.runtime.pickling.python_types.enums import reduce_member, with_members
 from concoord_ray.runtime.pickling.python_types.type_definitions import is_type_definition, reduce_definition
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
-from concoord_ray.runtime.pickling.references import Reference, mark_of
 from concoord_ray.runtime.pickling.tracebacks import with_source
+from concoord_ray.runtime.references import DescribedObjects, Objects, Reference, mark_of
 from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
 from concoord_ray.runtime.started_iterators import reduce_iterator
 
@@ -368,17 +368,6 @@ def _with_annotations(cls: type, members: dict[str, Any]) -> dict[str, Any]:
     others = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
     annotations = annotations_of(cls)
     return others | {"__annotations__": annotations} if annotations else others
-
-
-#: Replicated objects in a result, by identity: (ensemble id, ``ObjectInfo``).
-Objects = Mapping[int, tuple[str, Any]]
-
-
-class DescribedObjects(dict[int, tuple[str, Any]]):
-    """``Objects`` for a reader outside of the ensemble, whose handles need to know the methods of their objects."""
-
-    #: Turns the result of ``concoord_reference`` into (ensemble id, ``ObjectInfo``).
-    describe: Callable[[str, Any], tuple[str, Any]]
 
 
 class ValuePickler(CodePickler):

@@ -22,8 +22,8 @@ from concoord_ray.executor.state_machine.tables.groups import FIRST_SEARCH
 from concoord_ray.objects.values import Map
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.protocol.commands import Acknowledge, Delete, Shape, StoredParameter
-from concoord_ray.runtime.pickling.references import Placeholder
 from concoord_ray.runtime.pickling.values import caller_classes, opaque_values, values
+from concoord_ray.runtime.references import Placeholder
 from tests.executor.state_machine.log import Client, Handle, calling, error, result
 from tests.executor.state_machine.restored import AlwaysRestoredLog
 from tests.runtime.pickling.releases import Load
