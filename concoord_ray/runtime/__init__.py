@@ -1,7 +1,8 @@
 """The runtime of a replicated method: its call context, time, random numbers, wait queues, timers and decorators.
 
 ``coroutines`` runs async methods in a form that snapshots can store. ``pickling`` serializes users' values and classes,
-both in executors and in callers.
+both in executors and in callers. A call with plain arguments needs no pickler: it gets by with ``references`` to
+replicated objects, ``ray_objects``, and ``packages``, which tells the user's code from a library's.
 
 ``context`` has the current call, which reaches the state machine through ``effects``. Locks and queues derive from
 ``primitives``. A call that has to wait is parked in a queue (``waiting``), and ``tail_calls`` ensures that its method

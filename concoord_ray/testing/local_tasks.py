@@ -36,7 +36,8 @@ from concoord_ray.on_ray.ray_private.actor_handles import failed_call, fields_of
 from concoord_ray.on_ray.ray_private.remote_functions import parts_of
 from concoord_ray.protocol.commands import Command, Entry, OpenSession, encode_message
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef
-from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
+from concoord_ray.runtime.pickling.ray_types.actor_handles import AwaitedActor
+from concoord_ray.runtime.ray_objects import ray_actors, ray_refs, remote_code
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.local_actors import LOCAL, LocalActor, LocalMethod, TaskHelpers
 from concoord_ray.testing.object_refs import LocalRef
@@ -154,14 +155,14 @@ class LocalTasks:
         On exit, kill all local actors and stop the worker threads.
         """
         # ``of_ray`` holds each pickler's hooks into Ray. ``deposit`` keeps refs alive, which local refs do not need.
-        for_tasks = ray_tasks.TaskFunctions(parts_of, self._dump_task, self.load_task)
+        for_tasks = remote_code.TaskFunctions(parts_of, self._dump_task, self.load_task)
         for_refs = ray_refs.RefFunctions(self.describe, self.rebuild, deposit=lambda *_: None)
-        for_actors = actor_handles.RayFunctions(fields_of, self.load_actor, failed_call)
+        for_actors = ray_actors.RayFunctions(fields_of, self.load_actor, failed_call)
         try:
             with (
-                mock.patch.object(ray_tasks, "of_ray", for_tasks),
+                mock.patch.object(remote_code, "of_ray", for_tasks),
                 mock.patch.object(ray_refs, "of_ray", for_refs),
-                mock.patch.object(actor_handles, "of_ray", for_actors),
+                mock.patch.object(ray_actors, "of_ray", for_actors),
                 mock.patch.object(ray, "kill", partial(_kill, ray.kill)),
             ):
                 yield
@@ -203,7 +204,7 @@ class LocalTasks:
         chosen = callee.options(**options) if options else callee  # Ray validates the options.
         if type(chosen) is LocalMethod:
             return chosen.remote(*args, **kwargs)
-        if not ray_tasks.is_task_of_ray(type(callee)):  # A real actor's method. Ray does not know local refs.
+        if not remote_code.is_task_of_ray(type(callee)):  # A real actor's method. Ray does not know local refs.
             return _call_with_values(chosen.remote, args, kwargs)
         function, options = parts_of(chosen)  # The plain function or class inside the ``@ray.remote`` wrapper.
         if isinstance(function, type):
@@ -297,7 +298,7 @@ class LocalTasks:
 
 
 def _kill(original: Callable[..., None], actor: Any, *, no_restart: bool = True) -> None:
-    if type(actor) is actor_handles.AwaitedActor:
+    if type(actor) is AwaitedActor:
         actor = actor.concoord_handle()
     if type(actor) is LocalActor:
         actor.concoord_kill(no_restart=no_restart)

@@ -51,7 +51,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import stand_in
 from concoord_ray.on_ray.ray_private.remote_functions import task_of
 from concoord_ray.protocol.outgoing import MAP_MODULE
 from concoord_ray.protocol.version_compatibility import RELEASE
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
+from concoord_ray.runtime.ray_objects.remote_code import is_task_of_ray, task_parts
 
 logger = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from concoord_ray.runtime.class_members import functions_in
 from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
 from concoord_ray.runtime.pickling.class_versions.code_fingerprints import hashes_of_code
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_behind, task_parts
+from concoord_ray.runtime.ray_objects.remote_code import is_task_of_ray, task_behind, task_parts
 
 #: A stand-in for a function or a class in a variable's value. The hash of the code covers it.
 _CODE = "<code>"

@@ -30,8 +30,8 @@ from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.coroutines.source import original_constants
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
-from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef, is_ref_of_ray
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
+from concoord_ray.runtime.ray_objects.ray_refs import ReplicatedRef, is_ref_of_ray
+from concoord_ray.runtime.ray_objects.remote_code import is_task_of_ray, task_parts
 from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
 
 _MAX_TEXT_CHARS = 80

@@ -29,7 +29,7 @@ from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.runtime.accepted_calls import key_refusal
 from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
-from concoord_ray.runtime.pickling.ray_types.ray_refs import is_ref_of_ray
+from concoord_ray.runtime.ray_objects.ray_refs import is_ref_of_ray
 from concoord_ray.runtime.references import Reference
 from concoord_ray.runtime.safe_repr import identity
 

@@ -52,10 +52,11 @@ from concoord_ray.protocol.sent_exceptions import error_text
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import AlwaysPicklable, current
-from concoord_ray.runtime.pickling.ray_types.task_errors import errors_of_ray, task_error
+from concoord_ray.runtime.pickling.ray_types.task_errors import task_error
 from concoord_ray.runtime.pickling.values.exceptions import load_exception
 from concoord_ray.runtime.pickling.values.values import encode
 from concoord_ray.runtime.primitives import Alarm, Primitive, StoresTimes
+from concoord_ray.runtime.ray_objects.remote_code import errors_of_ray
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.references import Objects
 from concoord_ray.runtime.wait_limits import max_wait_s

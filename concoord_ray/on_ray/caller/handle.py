@@ -58,7 +58,7 @@ from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, ke
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, check_name_is_unambiguous, no_method
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
+from concoord_ray.runtime.ray_objects import ray_actors, ray_refs, remote_code
 from concoord_ray.runtime.references import Reference
 
 if TYPE_CHECKING:
@@ -476,8 +476,10 @@ def _lazy_stored_refs(name: str) -> Callable[..., Any]:
 # Dependency injection: lower layers work without Ray, and cannot import this module.
 calls.make_handle = received
 calls.ray_equivalents.update(RAY_ERROR_SUBCLASSES)
-actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
-ray_tasks.of_ray = ray_tasks.TaskFunctions(remote_functions.parts_of, remote_functions.dumps, remote_functions.loads)
+ray_actors.of_ray = ray_actors.RayFunctions(fields_of, handle_of, failed_call)
+remote_code.of_ray = remote_code.TaskFunctions(
+    remote_functions.parts_of, remote_functions.dumps, remote_functions.loads
+)
 ray_refs.of_ray = ray_refs.RefFunctions(*map(_lazy_stored_refs, ray_refs.RefFunctions._fields))
 
 

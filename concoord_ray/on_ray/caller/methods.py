@@ -52,7 +52,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.family_keys import CONFIGURE, FamilyKey
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import check_constructor_arguments
-from concoord_ray.runtime.pickling.ray_types import ray_refs
+from concoord_ray.runtime.ray_objects import ray_refs
 from concoord_ray.runtime.references import Placeholder, check_ensemble, family_keys
 from concoord_ray.runtime.wait_limits import checked_timeout, max_wait_s
 

@@ -49,8 +49,8 @@ from concoord_ray.protocol.callers import JobEnvironment
 from concoord_ray.protocol.commands import AwaitRequests, Command, Exchange
 from concoord_ray.protocol.outgoing import RefKey, ResultKind, SentRef
 from concoord_ray.roles.process.process_priority import raise_priority
-from concoord_ray.runtime.pickling.ray_types import ray_refs
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray
+from concoord_ray.runtime.ray_objects import ray_refs
+from concoord_ray.runtime.ray_objects.remote_code import is_task_of_ray
 
 logger = logging.getLogger(__name__)
 

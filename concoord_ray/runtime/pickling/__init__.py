@@ -40,8 +40,8 @@ that ``__getstate__`` and ``__setstate__`` see, and all digests. The bytes of a 
   pickled.
 - **Digests**: ``digests`` compares replicas, and the arguments of calls.
 
-``references`` and ``ray_types`` stand for handles and for Ray's types. They import no pickler, since every caller needs
-them. ``python_types`` has the types that pickle refuses, or would not restore faithfully. The other modules are shared:
+``ray_types`` has the stand-ins for Ray's types.
+``python_types`` has the types that pickle refuses, or would not restore faithfully. The other modules are shared:
 ``value_parts`` decomposes a value for every kind of hash, and ``paths`` names the attribute that leads to a value.
 
 Replies, snapshots and callers of other releases name some of these modules, so read ``protocol.tags`` before moving

@@ -11,7 +11,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.api.objects.versions import has_had_class
 from concoord_ray.on_ray.ray_private import remote_functions
-from concoord_ray.runtime.pickling.ray_types import ray_tasks
+from concoord_ray.runtime.ray_objects import remote_code
 from concoord_ray.testing import LocalEnsemble
 from tests.api.objects.deploying import Release, release_fixture  # noqa: F401
 
@@ -221,9 +221,9 @@ TRAINER = """
 @pytest.fixture
 def pickled_tasks(concoord_local: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Pickle tasks as on Ray. The local ensemble would only number them."""
-    assert ray_tasks.of_ray is not None
+    assert remote_code.of_ray is not None
     with monkeypatch.context() as patch:
-        patch.setattr(ray_tasks, "of_ray", ray_tasks.of_ray._replace(dumps=remote_functions.dumps))
+        patch.setattr(remote_code, "of_ray", remote_code.of_ray._replace(dumps=remote_functions.dumps))
         yield
 
 

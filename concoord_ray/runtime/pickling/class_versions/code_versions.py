@@ -68,14 +68,9 @@ from concoord_ray.runtime.pickling.class_versions.pydantic_models import (
 )
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.cloudpickle_private import global_names
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import (
-    RemoteTask,
-    is_actor_class,
-    is_task_of_ray,
-    task_behind,
-    task_parts,
-)
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
 from concoord_ray.runtime.pickling.value_parts import PLAIN
+from concoord_ray.runtime.ray_objects.remote_code import is_actor_class, is_task_of_ray, task_behind, task_parts
 from concoord_ray.runtime.references import Reference
 from concoord_ray.runtime.safe_repr import annotations_of, identity
 

@@ -11,36 +11,14 @@ the stored handle of an actor that a method created: an ``OwnedHandle``.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from concoord_ray.protocol.outgoing import KILL, SentRef
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import WithOptions
-
-#: Prefixes of the attribute names that libraries probe to identify a value, and of Ray's internal attributes.
-_NOT_METHODS = ("__", "_ray_", "_ipython_", "_repr_", "_asyncio_")
-#: Python looks these methods up on the class, so looking one up on a handle must be meant as a call to the actor.
-_SPECIAL_METHODS = frozenset(
-    f"__{name}__"
-    for name in (
-        *("ray_ready", "ray_call", "ray_terminate", "call"),
-        *("len", "contains", "getitem", "setitem", "delitem", "next"),
-    )
-)
-
-
-class RayFunctions(NamedTuple):
-    """The functions of ``ray_private.actor_handles``, which this module must not import."""
-
-    fields_of: Callable[[Any], tuple[bytes, str, str, bytes]]
-    handle_of: Callable[[str, bytes], Any]
-    failed_call: Callable[[str], Any]
-
-
-#: Injected by ``caller.handle``. None in a process that is not connected to Ray.
-of_ray: RayFunctions | None = None
+from concoord_ray.runtime.ray_objects import ray_actors
+from concoord_ray.runtime.ray_objects.ray_actors import is_method_name
 
 
 @stored("ActorHandle")
@@ -151,11 +129,6 @@ def dead_actor(class_name: str) -> ActorHandle:
     return ActorHandle(b"", class_name, "", b"")
 
 
-def is_method_name(name: str) -> bool:
-    """Return whether looking up this attribute on a handle should yield a method of the actor."""
-    return not name.startswith(_NOT_METHODS) or name in _SPECIAL_METHODS
-
-
 class ActorMethod(NamedTuple):
     """A method of an ``ActorHandle``."""
 
@@ -173,9 +146,11 @@ class ActorMethod(NamedTuple):
         """In a replicated method, make an outgoing call. In a caller, fail as the call of a dead actor does."""
         if (call := executing()) is not None:
             return call.effects.call_ray(self, args, kwargs, {})
-        if of_ray is None:
+        if ray_actors.of_ray is None:
             raise RuntimeError(f"{self.name} of {self.actor!r} cannot be called here, in a process without Ray.")
-        return of_ray.failed_call(f"{self.actor!r} has ended with its job, or is not in this process's Ray cluster.")
+        return ray_actors.of_ray.failed_call(
+            f"{self.actor!r} has ended with its job, or is not in this process's Ray cluster."
+        )
 
     def __call__(self, *_: Any, **__: Any) -> Any:
         """Raise TypeError, as Ray does."""
@@ -194,10 +169,10 @@ def reduce_of_ray(obj: Any) -> Any:
     if not is_actor_handle(type(obj)):
         state = obj.__getstate__()
         return getattr, (state["actor"], state["method_name"])
-    return NotImplemented if of_ray is None else (ActorHandle, of_ray.fields_of(obj))
+    return NotImplemented if ray_actors.of_ray is None else (ActorHandle, ray_actors.of_ray.fields_of(obj))
 
 
 def for_caller(actor_id: bytes, class_name: str, cluster: str, data: bytes) -> Any:
     """Return Ray's handle for these fields, or an ``ActorHandle`` if this process cannot call the actor."""
-    rays_handle = None if of_ray is None else of_ray.handle_of(cluster, data)
+    rays_handle = None if ray_actors.of_ray is None else ray_actors.of_ray.handle_of(cluster, data)
     return ActorHandle(actor_id, class_name, cluster, data) if rays_handle is None else rays_handle

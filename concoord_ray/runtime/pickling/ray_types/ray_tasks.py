@@ -10,25 +10,11 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
-
-
-class TaskFunctions(NamedTuple):
-    """The functions of ``ray_private.remote_functions``, which this module must not import."""
-
-    #: Returns the undecorated function of a Ray task, and its options.
-    parts_of: Callable[[Any], tuple[Any, dict[str, Any]]]
-    #: These two serialize and deserialize a Ray task.
-    dumps: Callable[[Any], bytes]
-    loads: Callable[[bytes], Any]
-
-
-#: Injected by ``caller.handle``. None in a process that is not connected to Ray.
-of_ray: TaskFunctions | None = None
+from concoord_ray.runtime.ray_objects import remote_code
 
 
 @stored("RemoteTask")
@@ -102,54 +88,31 @@ class WithOptions(NamedTuple):
         return current().effects.call_ray(self.target, args, kwargs, self.chosen)
 
 
-def is_task_of_ray(kind: type) -> bool:
-    """Return whether this is the type of a function or a class with ``@ray.remote``, or of its ``.options()``."""
-    is_function = kind.__name__ in ("RemoteFunction", "FuncWrapper") and kind.__module__ == "ray.remote_function"
-    return (is_function or is_actor_class(kind)) and of_ray is not None
-
-
-def is_actor_class(kind: type) -> bool:
-    """Return whether this is the type of a class with ``@ray.remote``, or of its ``.options()``."""
-    if kind.__name__.startswith("ActorClass("):  # Ray makes a type for each class, in that class's module.
-        return kind.__mro__[1].__module__ == "ray.actor"
-    return kind.__name__ == "ActorOptionWrapper" and kind.__module__ == "ray.actor"
-
-
-def task_behind(function: Any) -> Any:
-    """Return the Ray task whose ``.remote`` is this function, or None. Ray implements ``.remote`` as a closure."""
-    cells = function.__closure__ if function.__globals__.get("__name__") == "ray.remote_function" else None
-    return next((cell.cell_contents for cell in cells or () if is_task_of_ray(type(cell.cell_contents))), None)
-
-
-def task_parts(task: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the undecorated function of a Ray task, and its options."""
-    assert of_ray is not None
-    return of_ray.parts_of(task)
-
-
 def reduce_task(task: Any) -> Any:
     """Reduce a Ray actor class to a ``RemoteClass``, or a remote function to a ``RemoteTask``."""
-    assert of_ray is not None  # These helpers need Ray, so they are injected in a process that is connected to it.
-    function, options = of_ray.parts_of(task)
+    assert (
+        remote_code.of_ray is not None
+    )  # These helpers need Ray, so they are injected in a process that is connected to it.
+    function, options = remote_code.of_ray.parts_of(task)
     if isinstance(function, type):  # Replicas cannot read the bytes, so copy out the options that they must check.
         sharing = {name: options[name] for name in ("lifetime", "get_if_exists") if name in options}
         # Either option would let the actor outlive the replicated object that creates it, so replicas refuse them.
-        return RemoteClass, (function.__name__, of_ray.dumps(task), sharing)
+        return RemoteClass, (function.__name__, remote_code.of_ray.dumps(task), sharing)
     num_returns = options.get("num_returns")
     if num_returns is None:  # Apply Ray's default. Replicas need it to know how many refs a call returns.
         is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         num_returns = "streaming" if is_generator else 1
-    return RemoteTask, (function.__name__, of_ray.dumps(task), num_returns)
+    return RemoteTask, (function.__name__, remote_code.of_ray.dumps(task), num_returns)
 
 
 def task_for_caller(name: str, code: bytes, num_returns: int | str) -> Any:
     """Return Ray's remote function for these fields, or a ``RemoteTask`` in a process without Ray."""
-    return RemoteTask(name, code, num_returns) if of_ray is None else of_ray.loads(code)
+    return RemoteTask(name, code, num_returns) if remote_code.of_ray is None else remote_code.of_ray.loads(code)
 
 
 def class_for_caller(name: str, code: bytes, sharing: dict[str, Any]) -> Any:
     """Return Ray's actor class for these fields, or a ``RemoteClass`` in a process without Ray."""
-    return RemoteClass(name, code, sharing) if of_ray is None else of_ray.loads(code)
+    return RemoteClass(name, code, sharing) if remote_code.of_ray is None else remote_code.of_ray.loads(code)
 
 
 def stand_in_for(function: Any) -> Any:

@@ -7,12 +7,12 @@ address. This module's errors are instead identical on all replicas.
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 from weakref import WeakValueDictionary
 
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.ray_objects.remote_code import errors_of_ray
 
 _combined: WeakValueDictionary[type, type] = WeakValueDictionary()
 #: This descriptor reads an exception's attributes directly, even if a user's class overrides them.
@@ -37,11 +37,6 @@ class ErrorOfTask:
 
     def __str__(self) -> str:
         return self.traceback_str
-
-
-def errors_of_ray() -> Any:
-    """Return the module ``ray.exceptions``. An executor imports Ray only when it has to."""
-    return importlib.import_module("ray.exceptions")
 
 
 @stored("task_error")

@@ -37,8 +37,9 @@ from concoord_ray.runtime.pickling.cloudpickle_private import (
     pickled_name,
 )
 from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
-from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
+from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_tasks
 from concoord_ray.runtime.pickling.values.unpickling import KNOWN, Factories, Finder, Unpickler, version_from
+from concoord_ray.runtime.ray_objects import ray_refs
 
 #: Returns some classes and functions.
 _GetCode = Callable[[], Container[Any]]

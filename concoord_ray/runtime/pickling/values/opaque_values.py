@@ -37,11 +37,11 @@ from concoord_ray.runtime.methods import stored_shapes
 from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, Version
 from concoord_ray.runtime.pickling.cloudpickle_private import REDUCERS, pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
-from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.runtime.pickling.values.caller_classes import LocalTypes
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, Resolve
 from concoord_ray.runtime.pickling.values.unpickling import Factories, why_unreadable
 from concoord_ray.runtime.pickling.values.values import ValuePickler, builtin_pickle, encode
+from concoord_ray.runtime.ray_objects.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.runtime.references import Objects, Placeholder, Reference
 from concoord_ray.runtime.safe_repr import identity
 

@@ -10,8 +10,8 @@ from typing_extensions import override
 from concoord_ray.protocol.outgoing import ACTOR_ARGUMENT
 from concoord_ray.protocol.tags import tagged
 from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
-from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef
 from concoord_ray.runtime.pickling.values.values import ValuePickler, encode
+from concoord_ray.runtime.ray_objects.ray_refs import ReplicatedRef
 from concoord_ray.runtime.references import Objects, Reference
 
 

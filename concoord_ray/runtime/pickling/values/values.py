@@ -86,8 +86,9 @@ from concoord_ray.runtime.pickling.python_types.dropped_attributes import (
 )
 from concoord_ray.runtime.pickling.python_types.enums import reduce_member, with_members
 from concoord_ray.runtime.pickling.python_types.type_definitions import is_type_definition, reduce_definition
-from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
+from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_tasks
 from concoord_ray.runtime.pickling.tracebacks import with_source
+from concoord_ray.runtime.ray_objects import ray_refs, remote_code
 from concoord_ray.runtime.references import DescribedObjects, Objects, Reference, mark_of
 from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
 from concoord_ray.runtime.started_iterators import reduce_iterator
@@ -220,7 +221,9 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         """
         if (stand_in := ray_tasks.stand_in_for(function)) is not None:
             return reduce_tagged(stand_in)  # Our version of ``ray.cancel`` or ``ray.kill``, which works on replicas.
-        if (task := ray_tasks.task_behind(function)) is not None:  # ``task.remote``. The task goes as a ``RemoteTask``.
+        if (
+            task := remote_code.task_behind(function)
+        ) is not None:  # ``task.remote``. The task goes as a ``RemoteTask``.
             # After ``.options()``, ``remote`` is a method: give the unbound function, which pickle then rebinds.
             is_method = function.__code__.co_argcount > 0
             return getattr, (ray_tasks.RemoteTask if is_method else task, "remote")
@@ -344,7 +347,7 @@ def _reducer_of_rays_type(kind: type) -> Callable[[Any], Any] | None:
 
     The types are recognized by their names, because an executor does not import Ray.
     """
-    if ray_tasks.is_task_of_ray(kind):
+    if remote_code.is_task_of_ray(kind):
         return ray_tasks.reduce_task
     if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
         raise TypeError(NOT_BY_RAY_CLIENT)  # Actor handles of Ray Client (``ray://``) are not supported.

@@ -53,9 +53,3 @@ def test_ray_client_is_told_to_use_a_task(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr("concoord_ray.on_ray.ray_private.actor_handles.is_ray_client", lambda: True)
     with pytest.raises(TypeError, match="Use a task"):
         servers["stored"].ping.remote()
-
-
-def test_private_and_special_methods_can_be_called_but_probes_find_nothing() -> None:
-    names = ["_private", "__call__", "__len__", "__ray_ready__"]
-    assert [getattr(handle(1), name).name for name in names] == names
-    assert not any(hasattr(handle(1), name) for name in ("__deepcopy__", "__array__", "_repr_html_", "_ray_actor_id"))
