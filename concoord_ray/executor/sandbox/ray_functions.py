@@ -13,7 +13,7 @@ from concoord_ray.interpreter.cpython.stdlib_patches import Patch
 from concoord_ray.protocol.commands import MethodFlag, any_has
 from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.context import current, sandboxed_call
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import cancel_call, kill_actor
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import RAY_STAND_INS
 
 #: The functions that block, each with what an async method writes instead.
 _AWAITS = {
@@ -74,8 +74,8 @@ class _RayPatch:
 
 def ray_patches(ray: Any) -> Iterator[Patch]:
     """Yield the patches for the module ``ray``."""
-    yield _RayPatch(ray, "cancel", cancel_call)
-    yield _RayPatch(ray, "kill", kill_actor)
+    for name, stand_in in RAY_STAND_INS.items():
+        yield _RayPatch(ray, name, stand_in)
     for name in _AWAITS:
         yield _RayPatch(ray, name, partial(_refuse_to_block, name))
     for name, text in _REFUSALS.items():

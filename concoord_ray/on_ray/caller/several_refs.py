@@ -19,7 +19,6 @@ from concoord_ray.on_ray.caller.object_refs import by_gateway, needs_ref_first
 from concoord_ray.on_ray.caller.ref_arguments import RefArguments
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, ObjectInfo, Outcome, decode_plain
-from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import awaited_actor
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from concoord_ray.runtime.pickling.values.opaque_values import decode_result
@@ -133,7 +132,7 @@ class _AsSent:
 
 
 #: Nested refs pass through unopened. A ref that was rebuilt here would no longer name the dispatcher that pins it.
-_REFS_AS_SENT = {pickled_name(make): partial(_AsSent, make) for make in (arriving_ref, awaited_actor)}
+_REFS_AS_SENT: dict[Any, Any] = {make: partial(_AsSent, make) for make in (arriving_ref, awaited_actor)}
 
 
 def _pickled_items(reply: Reply, count: int) -> list[bytes]:

@@ -28,11 +28,9 @@ from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.runtime.context import CallContext, current, executing
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
-from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
 from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
 from concoord_ray.runtime.pickling.references import proxy_of
 from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
-from concoord_ray.runtime.pickling.values.unpickling import Factories
 from concoord_ray.runtime.read_only_effects import ReadEffects
 from concoord_ray.runtime.references import OF_ANOTHER_ENSEMBLE
 
@@ -48,12 +46,8 @@ class _ArgumentTable(GroupTable):
     record: Record
 
     @override
-    def factories(self) -> Factories:
-        return {
-            **super().factories(),
-            pickled_name(ActorHandle): self._actor_handle,
-            pickled_name(proxy_of): self._proxy,
-        }
+    def substitutes(self) -> dict[Any, Any]:
+        return {ActorHandle: self._actor_handle, proxy_of: self._proxy}
 
     def _proxy(self, handle: StoredHandle, *fields: Any) -> Any:
         is_self = self.record.instance is not None and handle.concoord_reference()[1] == self.record.info.target

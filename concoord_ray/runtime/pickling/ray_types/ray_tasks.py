@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 from concoord_ray.protocol.tags import stored
@@ -117,7 +118,7 @@ def class_for_caller(name: str, code: bytes, sharing: dict[str, Any]) -> Any:
 
 def stand_in_for(function: Any) -> Any:
     """Return our replacement for ``ray.cancel`` or ``ray.kill``, which pickle would copy by value. Otherwise None."""
-    stand_in = _STAND_INS.get(function.__name__)
+    stand_in = RAY_STAND_INS.get(function.__name__)
     return stand_in if stand_in is not None and str(function.__module__).startswith("ray._") else None
 
 
@@ -143,4 +144,5 @@ def kill_actor(actor: Any, *, no_restart: bool = True) -> None:
         raise TypeError(f"In a replicated method, ray.kill takes an actor's handle, and not a {type(actor).__name__}.")
 
 
-_STAND_INS = {"cancel": cancel_call, "kill": kill_actor}
+#: By the name of Ray's function.
+RAY_STAND_INS: dict[str, Callable[..., None]] = {"cancel": cancel_call, "kill": kill_actor}

@@ -29,7 +29,7 @@ from typing_extensions import override
 
 from concoord_ray.errors import UnreadableValue
 from concoord_ray.interpreter.cpython.code_objects import PYTHON
-from concoord_ray.protocol.commands import PLAIN_TYPES, Shape, StoredParameter
+from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo, Shape, StoredParameter
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed, payload_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import executing
@@ -40,7 +40,7 @@ from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
 from concoord_ray.runtime.pickling.values.caller_classes import LocalTypes
 from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, Resolve
 from concoord_ray.runtime.pickling.values.unpickling import Factories, why_unreadable
-from concoord_ray.runtime.pickling.values.values import ValuePickler, builtin_pickle, encode
+from concoord_ray.runtime.pickling.values.values import ValuePickler, builtin_pickle, encode, encode_internal
 from concoord_ray.runtime.ray_objects.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.runtime.references import Objects, Placeholder, Reference
 from concoord_ray.runtime.safe_repr import identity
@@ -54,6 +54,8 @@ _OPAQUE_BYTES = 2 << 10
 _RUN_BYTES = _OPAQUE_BYTES // 2
 #: A ``bytes`` object of at least this size becomes a part, which saves copying it.
 _PART_BYTES = 64 << 10
+#: What to call in place of each of some functions or classes.
+Substitutes = dict[Any, Callable[..., Any]]
 
 
 @stored("SealedValue")
@@ -316,6 +318,10 @@ def make_values_opaque(
 # On a replica.
 
 
+def _by_pickled_name(substitutes: Substitutes) -> Factories:
+    return dict(zip(map(pickled_name, substitutes), substitutes.values(), strict=True))
+
+
 class GroupTable(ClassTable):
     """A ``ClassTable`` for pickles that may contain opaque values."""
 
@@ -326,7 +332,12 @@ class GroupTable(ClassTable):
     @override
     def factories(self) -> Factories:
         arriving = OpaqueValue if stored_shapes(self.receiver) else self._open_on_arrival
-        return {**super().factories(), pickled_name(_arriving): arriving, pickled_name(_payload): OpaqueValue}
+        opaque = {pickled_name(_arriving): arriving, pickled_name(_payload): OpaqueValue}
+        return {**super().factories(), **opaque, **_by_pickled_name(self.substitutes())}
+
+    def substitutes(self) -> Substitutes:
+        """Return what to call in place of some functions and classes that the pickle names. For subclasses."""
+        return {}
 
     def _open_on_arrival(self, data: bytes, parts: tuple[Any, ...]) -> Any:
         return OpaqueValue(data, parts).load(self.load)
@@ -381,6 +392,8 @@ class _ResultPickler(ValuePickler):
 
 def encode_result(result: Any, objects: Callable[[], Objects]) -> bytes:
     """Pickle the result of a method, like ``encode``."""
+    if type(result) is ObjectInfo:  # An object's description: the full pickler would take half of a creation's time.
+        return encode_internal(result)
     return encode(result, objects=objects, pickler_class=_ResultPickler)
 
 
@@ -439,16 +452,17 @@ class _Opener:
         return UnreadableValue(value.reason)
 
 
-def decode_result(data: bytes, resolve: Callable[[str, Any], Any], more_factories: Factories | None = None) -> Any:
+def decode_result(data: bytes, resolve: Callable[[str, Any], Any], substitutes: Substitutes | None = None) -> Any:
     """Decode a call's result in the caller's process, opening its opaque values. Raises UnreadableValue on failure.
 
     If only some opaque values fail, the error's ``result`` holds the remainder. ``resolve`` creates the handle for each
-    replicated object, and ``more_factories`` replace functions that the pickle calls.
+    replicated object, and ``substitutes`` are called in place of functions that the pickle names.
     """
     opener = _Opener()
+    more = _by_pickled_name(substitutes) if substitutes else {}
     result = None
     try:
-        result = LocalTypes(lambda: {**opener.factories(), **(more_factories or {})}).load(data, resolve)
+        result = LocalTypes(lambda: {**opener.factories(), **more}).load(data, resolve)
     except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not exit the process.
         raise _unreadable_result(why_unreadable(error), None) from error
     if opener.failures:  # In ``result``, an UnreadableValue stands in for each value that could not be opened.
