@@ -41,7 +41,7 @@ from concoord_ray.on_ray.caller.object_proxy import is_proxy
 from concoord_ray.protocol.checksums import hash_tokens, strong_hash_of
 from concoord_ray.runtime.packages.installed import is_installed
 from concoord_ray.runtime.packages.pinned import NEVER_SENT
-from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, reader_of
+from concoord_ray.runtime.pickling.digests.array_and_table_parts import is_array_or_table
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 
 #: A hasher retains every value that it has seen, so it is replaced after this many items.
@@ -462,7 +462,7 @@ def _as_data(value: Any) -> Any:
         return str(value)
     if _is_a(value, "numpy", "ndarray") and value.dtype == object:  # Its buffer holds pointers, so hash its items.
         return [value.tolist()]
-    if reader_of(type(value), READERS) is not None:  # A known array, tensor or table type: hash its contents.
+    if is_array_or_table(type(value)):  # A known array, tensor or table type: hash its contents.
         return ExactHasher(lambda cls: cls.__name__).hashed(value)
     if _is_a(value, "torch.nn", "Module"):
         # The attributes that every module has differ between versions of PyTorch, and its hooks between runs.

@@ -28,10 +28,7 @@ from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.runtime.accepted_calls import key_refusal
 from concoord_ray.runtime.given_values import shown
-from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
-from concoord_ray.runtime.ray_objects.ray_refs import is_ref_of_ray
 from concoord_ray.runtime.references import Reference
-from concoord_ray.runtime.safe_repr import identity
 
 _MAX_KEY_BYTES = 255
 #: A plain int, because every call tests it and the & of an IntFlag is slow.
@@ -114,7 +111,7 @@ def call_key(
     Raises IdempotencyError if the arguments have no fingerprint.
     """
     # Slow to import.
-    from concoord_ray.runtime.pickling.digests.fingerprints import NoFingerprint, fingerprint  # noqa: PLC0415
+    from concoord_ray.runtime.pickling.digests.fingerprints import NoFingerprint, fingerprint_of_arguments  # noqa: PLC0415
 
     signature = _signature(info.about.help.get(method), info.class_name, method)
     arguments: Any = args, kwargs
@@ -126,7 +123,7 @@ def call_key(
             }
     try:
         # ``str.__str__`` reduces a subclass of str, such as an enum, to its plain value.
-        return CallKey(str.__str__(key), fingerprint(arguments, functools.partial(_stand_in_for, local or {})))
+        return CallKey(str.__str__(key), fingerprint_of_arguments(arguments, local or {}))
     except NoFingerprint as error:
         raise IdempotencyError(
             f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
@@ -148,27 +145,6 @@ def _signature(sent: Help | None, class_name: str, method: str) -> Signature | N
 
 def _is_default(value: Any, parameter: Parameter) -> bool:
     return type(value) in PLAIN_TYPES and type(value) is type(parameter.default) and value == parameter.default
-
-
-def _stand_in_for(local: Mapping[int, Any], value: Any) -> list[Any] | None:
-    """Return a process-independent substitute for a handle or a class in a fingerprint, or None for any other value.
-
-    A handle becomes its object's id, without the ensemble's id, which changes in a recovery. The calling object (in
-    ``local``, by identity) is sent as its handle, and so becomes its id too. A class becomes its name. But each value's
-    class is hashed as well, and a handle's class depends on where it is held, so all handle classes become "handle".
-    """
-    if isinstance(value, type):
-        is_local = any(info.class_name == value.__name__ for _, info in local.values())
-        return ["handle" if is_local or issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
-    if is_actor_handle(type(value)) or is_ref_of_ray(type(value)):
-        return [repr(value)]  # It contains Ray's id.
-    if identity(value) in local:
-        _, info = local[identity(value)]
-        return [info.target]
-    if isinstance(value, Reference):
-        _, object_id = value.concoord_reference()
-        return [object_id]
-    return None
 
 
 def encode_arguments(

@@ -339,3 +339,8 @@ READERS: dict[str, Reader] = {
 }
 #: The readers for states and results. Fingerprints are stored, so they must continue to hash polars via its pickles.
 REPLICA_READERS = {**READERS, "polars.DataFrame": _polars_frame, "polars.Series": _polars_series}
+
+
+def is_array_or_table(cls: type) -> bool:
+    """Return whether instances of a class are hashed by their items and labels, and not by their pickles."""
+    return reader_of(cls, READERS) is not None

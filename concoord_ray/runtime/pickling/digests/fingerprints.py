@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import functools
 from collections.abc import Callable
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from types import CodeType, FunctionType
@@ -27,6 +28,7 @@ from concoord_ray.protocol.commands import encode_plain
 from concoord_ray.runtime.packages.class_names import name_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, Items, counts_as, reader_of
+from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
 from concoord_ray.runtime.pickling.value_parts import (
     MAX_DEPTH,
     PLAIN,
@@ -43,6 +45,8 @@ from concoord_ray.runtime.pickling.value_parts import (
     parts_of,
     plain_token,
 )
+from concoord_ray.runtime.ray_objects.ray_refs import is_ref_of_ray
+from concoord_ray.runtime.references import Objects, Reference
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty, is_out_of_memory
 from concoord_ray.runtime.started_iterators import reduce_iterator
@@ -81,6 +85,32 @@ def fingerprint(value: Any, substitute: Substitute) -> bytes:
         return qualified_name(cls) if name == cls.__name__ else str(name)
 
     return ExactHasher(name_class, substitute=substitute, ignores_json_trip=True).hashed([value])
+
+
+def fingerprint_of_arguments(arguments: Any, local: Objects) -> bytes:
+    """Return the ``fingerprint`` of a call's arguments, in which handles and the ``local`` objects count by id."""
+    return fingerprint(arguments, functools.partial(_stand_in_for, local))
+
+
+def _stand_in_for(local: Objects, value: Any) -> list[Any] | None:
+    """Return a process-independent substitute for a handle or a class in a fingerprint, or None for any other value.
+
+    A handle becomes its object's id, without the ensemble's id, which changes in a recovery. The calling object (in
+    ``local``, by identity) is sent as its handle, and so becomes its id too. A class becomes its name. But each value's
+    class is hashed as well, and a handle's class depends on where it is held, so all handle classes become "handle".
+    """
+    if isinstance(value, type):
+        is_local = any(info.class_name == value.__name__ for _, info in local.values())
+        return ["handle" if is_local or issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
+    if is_actor_handle(type(value)) or is_ref_of_ray(type(value)):
+        return [repr(value)]  # It contains Ray's id.
+    if identity(value) in local:
+        _, info = local[identity(value)]
+        return [info.target]
+    if isinstance(value, Reference):
+        _, object_id = value.concoord_reference()
+        return [object_id]
+    return None
 
 
 def qualified_name(cls: type) -> str:
