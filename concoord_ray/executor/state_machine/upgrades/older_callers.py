@@ -17,10 +17,10 @@ from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.hash_numbers import numbering
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import received_fingerprints
+from concoord_ray.runtime.pickling.class_versions.code_fingerprints import have_same_code
 from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
+from concoord_ray.runtime.pickling.values.opaque_values import GroupTable
 
 #: The ``RULES_VERSION`` from which the replicas make this comparison.
 _COMPARES_SINCE = 14
@@ -55,10 +55,10 @@ def _is_unchanged(record: Record, command: Upgrade) -> bool:
     held = {name: cls for code in reversed(record.group.codes) for name, cls in code.names.items()}
     for class_id, pickled in {**command.classes, command.about.class_id: command.cls}.items():
         with numbering(class_id.hex()):
-            new = ClassTable({}).load(pickled)
+            new = GroupTable({}).load(pickled)
         if not goes_by_value(new) and class_id != record.info.about.class_id:
             return False  # It is imported, so its id is all that shows an update of its package.
         old = record.code.cls if class_id == command.about.class_id else held.get(version_of(new).full_name)
-        if old is None or set(received_fingerprints(old)).isdisjoint(received_fingerprints(new)):
+        if old is None or not have_same_code(old, new):
             return False
     return True

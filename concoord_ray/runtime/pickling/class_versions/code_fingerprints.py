@@ -82,6 +82,11 @@ def received_fingerprints(code: Any, load_task: _TaskLoader | None = None) -> tu
     return _fingerprints(code, (read_bytecode, _read_attached_lines), load_task)
 
 
+def have_same_code(old: Any, new: Any) -> bool:
+    """Return whether two unpickled classes or functions share a fingerprint."""
+    return not set(received_fingerprints(old)).isdisjoint(received_fingerprints(new))
+
+
 def exact_fingerprint(code: Any, load_task: _TaskLoader) -> bytes:
     """Return a fingerprint of an unpickled class that a docstring or another compiler changes if they change its id."""
     return _WrittenGraph(code, lambda part: instructions_in_hex(part) + read_bytecode(part), load_task).id_of(0)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from types import FunctionType
 from typing import Any
 
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import received_fingerprints
+from concoord_ray.runtime.pickling.class_versions.code_fingerprints import have_same_code
 from concoord_ray.runtime.pickling.function_caches import CommandCache
 from concoord_ray.runtime.pickling.groups.class_replacement import Rebuild
 from concoord_ray.runtime.pickling.groups.group_data import Loaded
@@ -61,7 +61,7 @@ def _is_same(old: CommandCache | None, new: CommandCache) -> bool:
     """Return whether two caches wrap the same function, as the user wrote it."""
     if old is None or type(old.__wrapped__) is not FunctionType:
         return False
-    return not set(received_fingerprints(old.__wrapped__)).isdisjoint(received_fingerprints(new.__wrapped__))
+    return have_same_code(old.__wrapped__, new.__wrapped__)
 
 
 def _has_results(cache: CommandCache, results: dict[Any, Any]) -> bool:
