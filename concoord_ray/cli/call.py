@@ -23,7 +23,7 @@ from concoord_ray.on_ray.caller.methods import Method
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.brief_repr import attributes_of, has_repr
-from concoord_ray.runtime.pickling.values.exceptions import RemoteTraceback
+from concoord_ray.runtime.pickling.interface.values import RemoteTraceback
 
 #: These are accepted in any case, since "False" and "FALSE" would be truthy as strings.
 _BOOLEANS = {"true": True, "false": False}

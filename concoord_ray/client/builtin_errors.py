@@ -11,7 +11,7 @@ from typing import Any
 
 from concoord_ray.inputs.quoting import shortened
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.pickling.values.exceptions import RemoteTraceback
+from concoord_ray.runtime.pickling.interface.values import RemoteTraceback
 
 _FILE = re.compile(r'^  File "(.*?)"', re.MULTILINE)
 #: Callers send the durations of built-in classes in seconds, but cannot tell which methods a subclass has inherited.

@@ -67,7 +67,7 @@ def unpack(call_outcome: CallOutcome) -> Any:
 
 def _unpickled(payload: bytes, new_handle: MakeHandle) -> Any:
     """Return the result that a reply carries as a pickle."""
-    from concoord_ray.runtime.pickling.values.opaque_values import decode_result  # noqa: PLC0415
+    from concoord_ray.runtime.pickling.interface.values import decode_result  # noqa: PLC0415
 
     return decode_result(payload, new_handle)
 
@@ -79,7 +79,7 @@ def error_of(outcome: Outcome, payload: bytes, new_handle: MakeHandle) -> BaseEx
     """
     if outcome == Outcome.RAISED:
         from concoord_ray.client.builtin_errors import readable  # noqa: PLC0415
-        from concoord_ray.runtime.pickling.values.exceptions import decode_exception  # noqa: PLC0415
+        from concoord_ray.runtime.pickling.interface.values import decode_exception  # noqa: PLC0415
 
         error = readable(decode_exception(payload, new_handle))
         if type(error) is errors.NoSuchObject:  # The method has propagated the deletion of an object that it called.
@@ -206,7 +206,7 @@ def _decoded(result: Result, token: object) -> Any:
         except errors.UnreadableValue as error:
             give_back(error, result.payload.__eq__)
             raise
-    from concoord_ray.runtime.pickling.values.exceptions import as_cause  # noqa: PLC0415
+    from concoord_ray.runtime.pickling.interface.values import as_cause  # noqa: PLC0415
 
     # Ray raises this cause from ``ray.get``. If Ray could not handle the error's class, ``as_cause`` wraps the error.
     return as_cause(error_of(result.outcome, result.payload, new_handle), (_decoded, (result, token)))

@@ -37,7 +37,7 @@ from concoord_ray.roles.messaging.member_directory import Boot, Discovery, Proce
 from concoord_ray.roles.messaging.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
 
 # Without this import the first error would load the module, while all clients wait.
-from concoord_ray.runtime.pickling.values import exceptions  # noqa: F401
+from concoord_ray.runtime.pickling.interface.values import decode_exception  # noqa: F401
 
 #: Maximum number of client processes watched, to notice their death at once.
 _WATCHED_PROCESSES = 10_000

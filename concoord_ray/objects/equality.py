@@ -12,8 +12,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from concoord_ray.runtime.context import executing
-from concoord_ray.runtime.pickling.values.opaque_values import make_opaque, opened
-from concoord_ray.runtime.pickling.values.values import builtin_pickle
+from concoord_ray.runtime.pickling.interface.values import builtin_pickle, make_opaque, opened
 
 _EQUAL_THEIR_COPIES = frozenset({str, int, bytes, bool, type(None)})
 

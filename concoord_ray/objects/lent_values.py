@@ -21,9 +21,7 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import current, executing
 from concoord_ray.runtime.methods import stored_shapes
-from concoord_ray.runtime.pickling.value_changes import has_changed
-from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
-from concoord_ray.runtime.pickling.values.values import builtin_pickle
+from concoord_ray.runtime.pickling.interface.values import builtin_pickle, for_reader, has_changed, opened
 
 K = TypeVar("K")
 V = TypeVar("V")

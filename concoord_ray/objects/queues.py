@@ -30,8 +30,7 @@ from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, current
 from concoord_ray.runtime.methods import acquires, blocking, readonly, releases, stores, undoable
-from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue, for_reader, opened
-from concoord_ray.runtime.pickling.values.values import MissingCode
+from concoord_ray.runtime.pickling.interface.values import MissingCode, OpaqueValue, for_reader, opened
 from concoord_ray.runtime.primitives import Waiter
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.typed import method

@@ -29,7 +29,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.given_values import shown
 from concoord_ray.runtime.methods import audited, readonly, stores
-from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
+from concoord_ray.runtime.pickling.interface.values import for_reader, opened
 from concoord_ray.runtime.primitives import Primitive, StoresTimes
 from concoord_ray.runtime.references import Reference
 from concoord_ray.runtime.timer import MAX_DELAY_S, Timer, call_later

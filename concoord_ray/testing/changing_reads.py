@@ -12,8 +12,7 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.protocol.commands import Call, Entry
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.runtime.pickling.groups.group_picklers import saving
-from concoord_ray.runtime.pickling.groups.object_changes import ObjectPickle
+from concoord_ray.runtime.pickling.interface.state import ObjectPickle, saving
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 

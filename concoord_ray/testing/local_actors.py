@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import ray
 
 from concoord_ray.on_ray.dispatcher.created_actors import died
-from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
+from concoord_ray.runtime.pickling.interface.values import ActorHandle
 from concoord_ray.runtime.ray_objects.ray_actors import is_method_name
 
 #: Replaces the cluster's name in the handle of a local actor.

@@ -36,7 +36,7 @@ from concoord_ray.on_ray.ray_private.actor_handles import failed_call, fields_of
 from concoord_ray.on_ray.ray_private.remote_functions import parts_of
 from concoord_ray.protocol.commands import Command, Entry, OpenSession, encode_message
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef
-from concoord_ray.runtime.pickling.ray_types.actor_handles import AwaitedActor
+from concoord_ray.runtime.pickling.interface.values import AwaitedActor
 from concoord_ray.runtime.ray_objects import ray_actors, ray_refs, remote_code
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.local_actors import LOCAL, LocalActor, LocalMethod, TaskHelpers

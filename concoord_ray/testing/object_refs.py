@@ -31,7 +31,7 @@ from concoord_ray.on_ray.caller.awaited_refs import AwaitedResult, CancellableAw
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.sent_exceptions import error_text
-from concoord_ray.runtime.pickling.values.exceptions import as_cause
+from concoord_ray.runtime.pickling.interface.values import as_cause
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.replica import InProcessReplica

@@ -21,8 +21,7 @@ from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import current
-from concoord_ray.runtime.pickling.groups.group_picklers import saving
-from concoord_ray.runtime.pickling.state.probe_pickling import size_of
+from concoord_ray.runtime.pickling.interface.state import saving, size_of
 from concoord_ray.runtime.primitives import Alarm, Primitive
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 

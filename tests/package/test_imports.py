@@ -64,7 +64,6 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "outgoing",
         "packages",
         "paxos",
-        "pickling",
         "process",
         "protocol",
         "ray_objects",
@@ -94,8 +93,6 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
     on_demand = (
         "client.pagination",
         "client.watch",
-        "runtime.pickling.digests.array_and_table_parts",
-        "runtime.pickling.values.values",
         "protocol.decoding",
         "protocol.deliveries",
         "runtime.methods",

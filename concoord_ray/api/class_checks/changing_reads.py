@@ -15,7 +15,7 @@ from concoord_ray.api.class_checks.mutations import changed_value
 from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.interpreter.cpython.data_flow import BARE_CALL, CALLS, Action, Operation, Root, Value, operations_of
 from concoord_ray.runtime.class_members import find_definition, functions_in
-from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
+from concoord_ray.runtime.pickling.interface.classes import variables_of
 
 #: The methods that advance a random generator, or train a model.
 _ADVANCING = re.compile(

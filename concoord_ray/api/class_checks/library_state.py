@@ -30,7 +30,7 @@ from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import find_definition
 from concoord_ray.runtime.packages.installed import package_of
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import register_if_by_value
+from concoord_ray.runtime.pickling.interface.classes import register_if_by_value
 
 logger = logging.getLogger(__name__)
 

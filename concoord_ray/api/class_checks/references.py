@@ -18,7 +18,7 @@ from typing import Any
 from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.interpreter.cpython.data_flow import CALL, CALLS, ITEM, Action, Operation, Root, Value, operations_of
 from concoord_ray.runtime.class_members import find_definition, functions_in, without_additions
-from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
+from concoord_ray.runtime.pickling.interface.classes import variables_of
 
 CONTAINERS = list, dict, set, deque, bytearray
 #: An argument of the replicated call, or a part of one.

@@ -25,8 +25,7 @@ from concoord_ray.interpreter.cpython.code_objects import nested_code
 from concoord_ray.interpreter.cpython.instructions import called_names
 from concoord_ray.protocol.commands import MethodFlag, may_need_log
 from concoord_ray.runtime.class_members import find_definition, functions_in, is_builtin, without_additions
-from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.interface.classes import goes_by_value, sent_functions
 
 _CLOCKS = re.compile(r"(time|monotonic|perf_counter)(_ns)?|now|utcnow|today")
 _SAVING = re.compile(

@@ -41,8 +41,12 @@ from concoord_ray.on_ray.caller.object_proxy import is_proxy
 from concoord_ray.protocol.checksums import hash_tokens, strong_hash_of
 from concoord_ray.runtime.packages.installed import is_installed
 from concoord_ray.runtime.packages.pinned import NEVER_SENT
-from concoord_ray.runtime.pickling.digests.array_and_table_parts import is_array_or_table
-from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
+from concoord_ray.runtime.pickling.interface.digests import (
+    ExactHasher,
+    NoFingerprint,
+    is_array_or_table,
+    qualified_name,
+)
 
 #: A hasher retains every value that it has seen, so it is replaced after this many items.
 _ITEMS_PER_HASHER = 1000

@@ -22,9 +22,8 @@ from concoord_ray.api.durable_map.map_hashes import NOT_PLAIN, as_comparable, is
 from concoord_ray.interpreter.cpython.variable_uses import NameUses
 from concoord_ray.protocol.checksums import hash_tokens
 from concoord_ray.runtime.class_members import functions_in
-from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import hashes_of_code
-from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
+from concoord_ray.runtime.pickling.interface.classes import hashes_of_code, variables_of
+from concoord_ray.runtime.pickling.interface.digests import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.ray_objects.remote_code import is_task_of_ray, task_behind, task_parts
 
 #: A stand-in for a function or a class in a variable's value. The hash of the code covers it.

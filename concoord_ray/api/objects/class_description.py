@@ -34,11 +34,15 @@ from concoord_ray.runtime.coroutines.checks import async_functions, check_asynci
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.class_comparison import fingerprints_of_parts
-from concoord_ray.runtime.pickling.class_encoding import encode_with_sources
-from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages, sent_functions, version_of
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.values.values import encode_class
+from concoord_ray.runtime.pickling.interface.classes import (
+    encode_class,
+    encode_with_sources,
+    fingerprints_of_parts,
+    goes_by_value,
+    required_packages,
+    sent_functions,
+    version_of,
+)
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
 

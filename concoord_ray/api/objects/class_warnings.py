@@ -18,7 +18,7 @@ from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.packages.class_names import found_at
-from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
+from concoord_ray.runtime.pickling.interface.classes import required_packages
 
 
 class EditedClassWarning(UserWarning):

@@ -72,7 +72,7 @@ from concoord_ray.runtime.accepted_calls import cannot_create, check_constructor
 from concoord_ray.runtime.class_members import OnClass, is_builtin
 from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.methods import method_flags
-from concoord_ray.runtime.pickling.state.probe_pickling import unloadable_variable
+from concoord_ray.runtime.pickling.interface.classes import unloadable_variable
 from concoord_ray.runtime.ray_objects.ray_refs import deposit_refs
 from concoord_ray.runtime.references import check_ensemble, family_keys, mentions_tasks
 from concoord_ray.runtime.typed import Family, Options

@@ -39,9 +39,7 @@ from concoord_ray.runtime.coroutines.checks import async_functions, refusals, sh
 from concoord_ray.runtime.methods import check_names, method_flags
 from concoord_ray.runtime.packages.installed import is_of_library, package_of
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.class_encoding import attach_sources
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.function_caches import make_replicable
+from concoord_ray.runtime.pickling.interface.classes import attach_sources, goes_by_value, make_replicable
 from concoord_ray.runtime.typed import Options, Typed
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from concoord_ray.protocol.commands import ObjectInfo, Upgrade, named
 from concoord_ray.protocol.deployments import ObjectVersions, is_lower_release
 from concoord_ray.protocol.reports import UpgradeReport
 from concoord_ray.runtime.packages.file_hashes import hash_installed
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.interface.classes import goes_by_value
 
 
 def checked_release(release: Any) -> str:

@@ -12,8 +12,7 @@ from pathlib import PurePath
 
 from concoord_ray.interpreter.cpython.variable_uses import directly_assigned_attributes
 from concoord_ray.runtime.class_members import functions_in
-from concoord_ray.runtime.pickling.class_versions.schema_evolution import constructor_fields
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.interface.classes import constructor_fields, goes_by_value
 
 #: The start of the full name of a script's class.
 OF_SCRIPT = "__main__:"

@@ -12,10 +12,13 @@ from collections.abc import Iterator, Sequence
 from concoord_ray.interpreter.cpython.variable_uses import NameUses
 from concoord_ray.runtime.class_members import OnClass, functions_in
 from concoord_ray.runtime.packages.class_names import all_classes, found_at, full_name_of
-from concoord_ray.runtime.pickling.class_encoding import is_complete
-from concoord_ray.runtime.pickling.class_versions.code_versions import sent_functions, version_of
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.values.values import encode_class
+from concoord_ray.runtime.pickling.interface.classes import (
+    encode_class,
+    goes_by_value,
+    is_complete,
+    sent_functions,
+    version_of,
+)
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The methods that sorting, heaps, sets and dicts call.

@@ -19,8 +19,7 @@ from typing import Any
 from concoord_ray.runtime.class_members import OnClass, functions_in
 from concoord_ray.runtime.coroutines.source import lines_of_file, parse_file
 from concoord_ray.runtime.packages.class_names import found_at, full_name_of
-from concoord_ray.runtime.pickling.class_encoding import is_complete
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.interface.classes import goes_by_value, is_complete
 from concoord_ray.runtime.safe_repr import annotations_of
 
 

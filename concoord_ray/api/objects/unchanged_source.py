@@ -23,12 +23,13 @@ from concoord_ray.protocol.checksums import hash_text
 from concoord_ray.protocol.deployments import Fingerprints
 from concoord_ray.runtime.coroutines.source import parse_file
 from concoord_ray.runtime.packages.class_names import found_at
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import (
+from concoord_ray.runtime.pickling.interface.classes import (
+    code_used_by,
     fingerprint_of_functions,
     fingerprints_without,
+    goes_by_value,
+    version_of,
 )
-from concoord_ray.runtime.pickling.class_versions.code_versions import code_used_by, version_of
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
 
 #: The results of ``source_of_own``, each with the id of the version for which it holds.
 _of_own: WeakKeyDictionary[type, tuple[bytes, Fingerprints]] = WeakKeyDictionary()

@@ -54,10 +54,8 @@ from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.packages.class_names import found_at
 from concoord_ray.runtime.packages.installed import package_of
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.class_comparison import migrate_fingerprints
-from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.classes import OtherPython, goes_by_value, migrate_fingerprints
+from concoord_ray.runtime.pickling.interface.values import encode
 from concoord_ray.runtime.typed import Family, Typed
 
 logger = logging.getLogger(__name__)

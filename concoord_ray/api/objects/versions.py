@@ -29,10 +29,14 @@ from concoord_ray.protocol.commands import ListVersions, Upgrade
 from concoord_ray.protocol.deployments import OWN_CLASS, CodePart, Deployment, Fingerprints, HeldClass, ObjectVersions
 from concoord_ray.protocol.reports import decode_upgrade_report
 from concoord_ray.runtime.class_members import is_builtin
-from concoord_ray.runtime.pickling.class_comparison import PickledClasses, fingerprints_of_tables, migrate_fingerprints
-from concoord_ray.runtime.pickling.class_encoding import is_complete
-from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.interface.classes import (
+    PickledClasses,
+    fingerprints_of_tables,
+    goes_by_value,
+    is_complete,
+    migrate_fingerprints,
+    version_of,
+)
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 logger = logging.getLogger(__name__)

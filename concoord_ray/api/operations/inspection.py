@@ -20,7 +20,7 @@ from concoord_ray.protocol.reports import (
     decode_wait_graph,
 )
 from concoord_ray.runtime.brief_repr import StateRepr
-from concoord_ray.runtime.pickling.values.opaque_values import decode_result
+from concoord_ray.runtime.pickling.interface.values import decode_result
 
 
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:

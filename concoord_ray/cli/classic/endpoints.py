@@ -22,7 +22,7 @@ from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFl
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import method_flags, readonly
-from concoord_ray.runtime.pickling.values.values import encode_class
+from concoord_ray.runtime.pickling.interface.classes import encode_class
 from concoord_ray.runtime.primitives import Primitive
 
 logger = logging.getLogger(__name__)

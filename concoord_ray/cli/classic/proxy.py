@@ -32,7 +32,7 @@ from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, s
 from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.packages.pinned import pin
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.values import encode
 from concoord_ray.runtime.references import Reference, check_ensemble
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.wait_limits import max_wait_s

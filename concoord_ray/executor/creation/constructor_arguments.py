@@ -28,8 +28,8 @@ from concoord_ray.runtime.brief_repr import BriefRepr, has_repr, shown_attribute
 from concoord_ray.runtime.class_members import cache_if_builtin
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.coroutines.source import original_constants
-from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
-from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
+from concoord_ray.runtime.pickling.interface.digests import ExactHasher, NoFingerprint, qualified_name
+from concoord_ray.runtime.pickling.interface.values import is_actor_handle
 from concoord_ray.runtime.ray_objects.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.runtime.ray_objects.remote_code import is_task_of_ray, task_parts
 from concoord_ray.runtime.safe_repr import ADDRESS, read_signature

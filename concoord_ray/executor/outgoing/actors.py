@@ -25,8 +25,13 @@ from concoord_ray.executor.outgoing.refs import Ref
 from concoord_ray.protocol.outgoing import CREATED, DispatchRequest, RefResult, ResultKind, SentRef
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current
-from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, OwnedHandle, awaited_actor, dead_actor
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass
+from concoord_ray.runtime.pickling.interface.values import (
+    ActorHandle,
+    OwnedHandle,
+    RemoteClass,
+    awaited_actor,
+    dead_actor,
+)
 from concoord_ray.runtime.references import Objects
 from concoord_ray.runtime.safe_repr import identity
 

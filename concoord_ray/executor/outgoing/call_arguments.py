@@ -56,7 +56,7 @@ def sent_arguments(
     returns the replicated objects, such as a calling ``self``, that are to be pickled as their handles.
     """
     if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
-        from concoord_ray.runtime.pickling.values.opaque_values import make_arguments_opaque  # noqa: PLC0415
+        from concoord_ray.runtime.pickling.interface.values import make_arguments_opaque  # noqa: PLC0415
 
         args, kwargs = with_advice(make_arguments_opaque, stored, args, kwargs, objects)
     if flags & _BY_RECEIPT:
@@ -111,7 +111,7 @@ def call_key(
     Raises IdempotencyError if the arguments have no fingerprint.
     """
     # Slow to import.
-    from concoord_ray.runtime.pickling.digests.fingerprints import NoFingerprint, fingerprint_of_arguments  # noqa: PLC0415
+    from concoord_ray.runtime.pickling.interface.digests import NoFingerprint, fingerprint_of_arguments  # noqa: PLC0415
 
     signature = _signature(info.about.help.get(method), info.class_name, method)
     arguments: Any = args, kwargs
@@ -166,7 +166,7 @@ def encode_arguments(
         except (OverflowError, UnicodeEncodeError):  # Only pickle can express a huge int or a lone surrogate.
             pass
     # Plain calls need not load the picklers.
-    from concoord_ray.runtime.pickling.values.values import encode  # noqa: PLC0415
+    from concoord_ray.runtime.pickling.interface.values import encode  # noqa: PLC0415
 
     return with_advice(encode, [args, kwargs] if kwargs else args, referred, objects)  # It adds a hint to errors.
 

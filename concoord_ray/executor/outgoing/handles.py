@@ -43,7 +43,7 @@ from concoord_ray.runtime import block_calls
 from concoord_ray.runtime.accepted_calls import OPERATORS, check_bool_allowed, check_name_is_unambiguous, no_method
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.given_values import has_input_rules, shown
-from concoord_ray.runtime.pickling.references import proxy_of
+from concoord_ray.runtime.pickling.interface.values import proxy_of
 from concoord_ray.runtime.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of
 from concoord_ray.runtime.wait_limits import checked_timeout
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from concoord_ray import errors
 from concoord_ray.errors import GrantLost, OutcomeUnknown
 from concoord_ray.runtime.exception_groups import GROUP, is_group
-from concoord_ray.runtime.pickling.ray_types.task_errors import unwrapped
+from concoord_ray.runtime.pickling.interface.values import unwrapped
 
 _DENIALS = (
     errors.CallCancelled,

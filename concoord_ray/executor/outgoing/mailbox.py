@@ -52,9 +52,7 @@ from concoord_ray.protocol.sent_exceptions import error_text
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import AlwaysPicklable, current
-from concoord_ray.runtime.pickling.ray_types.task_errors import task_error
-from concoord_ray.runtime.pickling.values.exceptions import load_exception
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.values import encode, load_exception, task_error
 from concoord_ray.runtime.primitives import Alarm, Primitive, StoresTimes
 from concoord_ray.runtime.ray_objects.remote_code import errors_of_ray
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects

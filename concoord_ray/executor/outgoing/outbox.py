@@ -34,9 +34,7 @@ from concoord_ray.protocol.outgoing import (
 )
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import current
-from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
-from concoord_ray.runtime.pickling.values.task_arguments import encode_for_task
+from concoord_ray.runtime.pickling.interface.values import OwnedHandle, RemoteTask, encode_for_task
 from concoord_ray.runtime.primitives import Primitive, StoresTimes
 from concoord_ray.runtime.references import Objects, mentions_objects
 

@@ -22,8 +22,7 @@ from concoord_ray.executor.outgoing.inner_errors import mark_denials
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef, keys_in
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current, executing
-from concoord_ray.runtime.pickling.ray_types.task_errors import task_error, unwrapped
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.values import encode, task_error, unwrapped
 from concoord_ray.runtime.ray_objects.ray_refs import ReplicatedRef
 from concoord_ray.runtime.safe_repr import ADDRESS, identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory

@@ -13,7 +13,7 @@ from concoord_ray.interpreter.cpython.stdlib_patches import Patch
 from concoord_ray.protocol.commands import MethodFlag, any_has
 from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.context import current, sandboxed_call
-from concoord_ray.runtime.pickling.ray_types.ray_tasks import RAY_STAND_INS
+from concoord_ray.runtime.pickling.interface.values import RAY_STAND_INS
 
 #: The functions that block, each with what an async method writes instead.
 _AWAITS = {

@@ -253,7 +253,7 @@ class AwaitedResult:
         the grant, so this process keeps the grant.
         """
         # Imported lazily, to keep a process's first call fast.
-        from concoord_ray.runtime.pickling.values.exceptions import encode_exception  # noqa: PLC0415
+        from concoord_ray.runtime.pickling.interface.values import encode_exception  # noqa: PLC0415
 
         if not self.call.flags & ACQUIRES or self.call.is_gathered:  # A ``gather`` may be about to return the grant.
             return False

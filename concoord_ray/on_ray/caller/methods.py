@@ -443,7 +443,7 @@ class Method(Generic[P, R]):
         self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
     ) -> tuple[list[Any], CallKey | None]:
         """Return the wire form of the ``values`` of a call's ObjectRef arguments, and the call's idempotency key."""
-        from concoord_ray.runtime.pickling.values.opaque_values import make_values_opaque  # noqa: PLC0415
+        from concoord_ray.runtime.pickling.interface.values import make_values_opaque  # noqa: PLC0415
 
         key = None if self._key is None else self._key_of_values(args, kwargs, values)
         return make_values_opaque(self._stored, args, kwargs, values), key

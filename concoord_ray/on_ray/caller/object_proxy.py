@@ -30,8 +30,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.runtime.class_members import find_definition
 from concoord_ray.runtime.lost_changes import refuse_lost_change
-from concoord_ray.runtime.pickling.changed_arguments import ArgumentsBefore
-from concoord_ray.runtime.pickling.references import proxy_of
+from concoord_ray.runtime.pickling.interface.values import ArgumentsBefore, proxy_of
 
 _ARITHMETIC = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 #: The operators that only read their operand, so that a copy of the operand will do.

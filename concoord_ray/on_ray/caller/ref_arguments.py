@@ -19,8 +19,7 @@ from concoord_ray.executor.outgoing.call_arguments import with_advice
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, CallKey, Outcome
-from concoord_ray.runtime.pickling.values.exceptions import encode_exception
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.values import encode, encode_exception
 from concoord_ray.runtime.ray_objects.ray_refs import deposit_refs
 from concoord_ray.runtime.references import check_ensemble, family_keys
 

@@ -19,10 +19,7 @@ from concoord_ray.on_ray.caller.object_refs import by_gateway, needs_ref_first
 from concoord_ray.on_ray.caller.ref_arguments import RefArguments
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, ObjectInfo, Outcome, decode_plain
-from concoord_ray.runtime.pickling.ray_types.actor_handles import awaited_actor
-from concoord_ray.runtime.pickling.values.exceptions import encode_exception
-from concoord_ray.runtime.pickling.values.opaque_values import decode_result
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.values import awaited_actor, decode_result, encode, encode_exception
 from concoord_ray.runtime.ray_objects.ray_refs import arriving_ref
 from concoord_ray.runtime.references import DescribedObjects
 from concoord_ray.runtime.safe_repr import identity

@@ -37,8 +37,7 @@ from concoord_ray.on_ray.ray_private.object_locations import is_owned_here, loca
 from concoord_ray.on_ray.ray_private.worker import before_disconnect, current_job, is_ray_client
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.outgoing import ObjectLocation, RefKey, RefResult, ResultKind, SentRef, keys_in
-from concoord_ray.runtime.pickling.values.caller_classes import CalleeTypes
-from concoord_ray.runtime.pickling.values.unpickling import why_unreadable
+from concoord_ray.runtime.pickling.interface.values import CalleeTypes, why_unreadable
 
 logger = logging.getLogger(__name__)
 

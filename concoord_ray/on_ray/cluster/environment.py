@@ -34,7 +34,7 @@ from concoord_ray.on_ray.cluster.records.run_plan import NAMESPACE, Plan
 from concoord_ray.on_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
 from concoord_ray.on_ray.ray_private.worker import connection_id, is_ray_client, is_worker
 from concoord_ray.protocol.version_compatibility import RELEASE
-from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
+from concoord_ray.runtime.pickling.interface.classes import required_packages
 
 _PACKAGE = Path(__file__).parents[2]
 #: How long a process waits for the reconciler, which may be starting.

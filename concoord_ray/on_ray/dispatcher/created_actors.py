@@ -33,8 +33,7 @@ from concoord_ray.protocol.outgoing import (
     SentRef,
     key_of_result,
 )
-from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, AwaitedActor
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.values import ActorHandle, AwaitedActor, encode
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ import ray
 
 from concoord_ray.errors import ResultTooLarge, UnreadableValue
 from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, TOO_LARGE_TO_AWAIT, RefResult, ResultKind
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.values import encode
 from concoord_ray.runtime.references import Reference
 from concoord_ray.runtime.safe_repr import summary_of, text_of
 

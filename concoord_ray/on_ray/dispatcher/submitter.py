@@ -43,9 +43,8 @@ from concoord_ray.protocol.outgoing import (
     SentRef,
     key_of_result,
 )
-from concoord_ray.runtime.pickling.class_versions.code_versions import code_used_by
-from concoord_ray.runtime.pickling.ray_types.actor_handles import dead_actor
-from concoord_ray.runtime.pickling.values.caller_classes import CalleeTypes
+from concoord_ray.runtime.pickling.interface.classes import code_used_by
+from concoord_ray.runtime.pickling.interface.values import CalleeTypes, dead_actor
 from concoord_ray.runtime.ray_objects.ray_refs import ref_for_caller, refs_among
 from concoord_ray.runtime.references import Reference
 

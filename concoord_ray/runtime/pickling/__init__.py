@@ -31,19 +31,19 @@ data load in any, with an upgrade.
 *What is the same on every replica:* the loaded values, the versions of classes, the hashes of instances, the clocks
 that ``__getstate__`` and ``__setstate__`` see, and all digests. The bytes of a pickle are not, so compare digests.
 
-**Four subjects.** Other folders begin with these modules:
+**Other folders import only the four modules of** ``interface``, which explain their names:
 
-- **Values**: arguments, results and exceptions. See ``values``, and ``changed_arguments`` for the calls of proxies.
-- **Classes**: ``class_versions`` says what is sent by value, and whether two classes have the same code. ``user_code``
-  has the classes that a replica stores.
-- **State**: ``groups`` writes and reads the data of objects. ``state`` has its base pickler, and finds what cannot be
-  pickled.
-- **Digests**: ``digests`` compares replicas, and the arguments of calls.
+- ``values``: arguments, results and exceptions. Behind it are the folder ``values``, and ``changed_arguments``.
+- ``classes``: code and its versions. Behind it are ``class_versions``, ``class_encoding`` and ``class_comparison``.
+- ``state``: snapshots and upgrades. ``groups`` writes and reads the data of objects, and ``user_code`` their classes.
+  The folder ``state`` has their base pickler, and finds what cannot be pickled.
+- ``digests``: hashes that compare replicas, or the arguments of calls. Behind it is the folder ``digests``.
 
-``ray_types`` has the stand-ins for Ray's types.
-``python_types`` has the types that pickle refuses, or would not restore faithfully. The other modules are shared:
-``value_parts`` decomposes a value for every kind of hash, and ``paths`` names the attribute that leads to a value.
+``ray_types`` has the stand-ins for Ray's types, and ``python_types`` the types that pickle refuses, or would not
+restore faithfully. The other modules are shared: ``value_parts`` decomposes a value for every kind of hash, and
+``paths`` names the attribute that leads to a value.
 
-Replies, snapshots and callers of other releases name some of these modules, so read ``protocol.tags`` before moving
-one. What depends on a version of CPython is in ``interpreter.cpython``, and on a tool in ``runtime.known_tools``.
+Replies, stored digests and callers of other releases name some of these modules, so read ``protocol.tags`` before
+moving one. What depends on a version of CPython is in ``interpreter.cpython``, and on a tool in
+``runtime.known_tools``.
 """

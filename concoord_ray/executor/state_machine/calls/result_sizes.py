@@ -13,8 +13,8 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Any
 
-from concoord_ray.runtime.pickling.digests.replicated_attributes import replicated_attributes
-from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue
+from concoord_ray.runtime.pickling.interface.digests import replicated_attributes
+from concoord_ray.runtime.pickling.interface.values import OpaqueValue
 from concoord_ray.runtime.safe_repr import identity, type_name
 
 MIN_BYTES = 1 << 10

@@ -24,8 +24,8 @@ from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.runtime.pickling.digests.state_digests import Sampler, digest_graph
-from concoord_ray.runtime.pickling.user_code.user_code import Code
+from concoord_ray.runtime.pickling.interface.digests import Sampler, digest_graph
+from concoord_ray.runtime.pickling.interface.state import Code
 
 #: The due objects share the first budget, counted in values, and each gets at least the second.
 _SHARED_BUDGET = 2000

@@ -15,8 +15,7 @@ from concoord_ray.protocol.commands import OTHER_LIMIT, ListVersions, encode_mes
 from concoord_ray.protocol.deployments import ID_BYTES, OWN_CLASS, HeldClass, ObjectVersions
 from concoord_ray.protocol.executor_results import TimedNotice
 from concoord_ray.runtime.packages.installed import package_of
-from concoord_ray.runtime.pickling.state.probe_pickling import opaque_classes_in
-from concoord_ray.runtime.pickling.user_code.user_code import Code
+from concoord_ray.runtime.pickling.interface.state import Code, opaque_classes_in
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The status shows the releases of this many objects.

@@ -20,9 +20,8 @@ from concoord_ray.objects.values import AtomicReference, Map, Set
 from concoord_ray.protocol.reports import StateEntry
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.brief_repr import StateRepr, attributes_of, has_repr, is_repr_affordable, shown_attributes
-from concoord_ray.runtime.pickling.state.probe_pickling import size_of
-from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.interface.state import size_of
+from concoord_ray.runtime.pickling.interface.values import OpaqueValue, encode
 from concoord_ray.runtime.primitives import Primitive
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory

@@ -33,7 +33,7 @@ from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo, named
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.context import CallContext, entered
-from concoord_ray.runtime.pickling.groups.group_data import Reader
+from concoord_ray.runtime.pickling.interface.state import Reader
 from concoord_ray.runtime.primitives import Pin, Primitive, Waiter
 from concoord_ray.runtime.safe_repr import summary_of
 

@@ -27,10 +27,8 @@ from concoord_ray.protocol.commands import Call, ObjectInfo, may_need_log, plain
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.runtime.context import CallContext, current, executing
-from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
-from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
-from concoord_ray.runtime.pickling.references import proxy_of
-from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
+from concoord_ray.runtime.pickling.interface.classes import version_of
+from concoord_ray.runtime.pickling.interface.values import ActorHandle, GroupTable, OpaqueValue, proxy_of
 from concoord_ray.runtime.read_only_effects import ReadEffects
 from concoord_ray.runtime.references import OF_ANOTHER_ENSEMBLE
 

@@ -14,7 +14,7 @@ from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.class_members import cached_by_class
 from concoord_ray.runtime.packages.installed import is_of_library
-from concoord_ray.runtime.pickling.paths import came_by_value
+from concoord_ray.runtime.pickling.interface.classes import came_by_value
 
 
 def refuse_library_store(record: Record, method: str) -> None:

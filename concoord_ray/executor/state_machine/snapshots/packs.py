@@ -25,9 +25,7 @@ from msgspec.structs import replace
 from concoord_ray.executor.state_machine.tables.groups import RUNNING, Group, Record
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.runtime.pickling.groups.group_data import Writer
-from concoord_ray.runtime.pickling.groups.plain_objects import load_plain, split_plain
-from concoord_ray.runtime.pickling.user_code.user_code import Code
+from concoord_ray.runtime.pickling.interface.state import Code, Writer, load_plain, split_plain
 from concoord_ray.runtime.stack_and_memory_limits import call_or_empty
 
 #: The size range of a pack. Fewer alike groups are written individually, and more go into several packs.

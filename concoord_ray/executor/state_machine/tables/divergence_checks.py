@@ -25,7 +25,7 @@ from concoord_ray.executor.state_machine.tables.reply_digests import LocalDigest
 from concoord_ray.protocol.applied import Applied, ObjectDiverged, ReplyDiverged, SystemStateDiverged
 from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.runtime.pickling.digests.state_digests import find_divergent_attribute
+from concoord_ray.runtime.pickling.interface.digests import find_divergent_attribute
 
 
 class DivergenceChecks(msgspec.Struct, kw_only=True):

@@ -20,7 +20,7 @@ from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name
-from concoord_ray.runtime.pickling.state.probe_pickling import check_picklable
+from concoord_ray.runtime.pickling.interface.state import check_picklable
 from concoord_ray.runtime.references import Reference
 from concoord_ray.runtime.safe_repr import identity
 

@@ -8,8 +8,7 @@ from typing import Any
 from concoord_ray.executor.state_machine.core.targets import Stub
 from concoord_ray.executor.state_machine.tables.groups import Group, Record
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
-from concoord_ray.runtime.pickling.groups.group_data import Loaded
-from concoord_ray.runtime.pickling.user_code.user_code import Code
+from concoord_ray.runtime.pickling.interface.state import Code, Loaded
 from concoord_ray.runtime.safe_repr import identity
 
 

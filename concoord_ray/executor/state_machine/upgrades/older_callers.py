@@ -17,10 +17,8 @@ from concoord_ray.protocol.deployments import ID_BYTES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.hash_numbers import numbering
-from concoord_ray.runtime.pickling.class_versions.code_fingerprints import have_same_code
-from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
-from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
-from concoord_ray.runtime.pickling.values.opaque_values import GroupTable
+from concoord_ray.runtime.pickling.interface.classes import goes_by_value, have_same_code, version_of
+from concoord_ray.runtime.pickling.interface.values import GroupTable
 
 #: The ``RULES_VERSION`` from which the replicas make this comparison.
 _COMPARES_SINCE = 14

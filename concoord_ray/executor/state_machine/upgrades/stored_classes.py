@@ -12,7 +12,7 @@ from concoord_ray.executor.state_machine.tables.answers import run
 from concoord_ray.executor.state_machine.tables.groups import Record
 from concoord_ray.protocol.deployments import CodePart
 from concoord_ray.runtime.context import CallContext
-from concoord_ray.runtime.pickling.user_code.user_code import Code, Library
+from concoord_ray.runtime.pickling.interface.state import Code, Library
 
 
 def add_stored_classes(
