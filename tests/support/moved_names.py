@@ -1,0 +1,95 @@
+"""Make an earlier release's tests import today's package, whichever private names have changed since."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import io
+import re
+import tokenize
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+
+from tests.support.releases import ROOT
+
+_PACKAGE = "concoord_ray"
+#: An expression for a name that is gone. It is a class, so that it can be a base or a hint, and skips whatever uses it.
+_GONE = (
+    "type('Gone', (type,), dict.fromkeys(('__call__', '__getattr__'), lambda _, *given, **more: "
+    "getattr(None, given[0]) if given and str(given[0]).startswith('_') else "
+    "__import__('pytest').skip({reason!r}, allow_module_level=True)))({name!r}, (), {{}})"
+)
+
+
+def identifiers(sources: Iterable[str]) -> set[str]:
+    """Return the names in the code of these modules, without those in strings and comments."""
+    return {token.string for source in sources for token in _names_in(source)}
+
+
+def infer_renames(word_diff: str, vanished: Collection[str]) -> dict[str, str]:
+    """Return the word that has most often replaced each vanished name, in a ``git diff --word-diff=porcelain``."""
+    pairs = Counter(re.findall(r"^-(\w+)\n\+(\w+)$", word_diff, re.MULTILINE))
+    return {old: new for (old, new), _ in reversed(pairs.most_common()) if old in vanished and new.isidentifier()}
+
+
+def follow_renames(source: str, renames: Mapping[str, str]) -> str:
+    """Return a module's source with these identifiers replaced."""
+    lines = io.StringIO(source).readlines()
+    for token in reversed(_names_in(source)):
+        if token.string in renames:
+            row, column = token.start
+            line = lines[row - 1]
+            lines[row - 1] = line[:column] + renames[token.string] + line[token.end[1] :]
+    return "".join(lines)
+
+
+def _names_in(source: str) -> list[tokenize.TokenInfo]:
+    return [token for token in tokenize.generate_tokens(io.StringIO(source).readline) if token.type == tokenize.NAME]
+
+
+def follow_moves(source: str) -> str:
+    """Return a module's source with its imports of private names redirected. Its lines keep their numbers."""
+    lines = io.StringIO(source).readlines()
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ImportFrom) and (module := node.module or "").startswith(f"{_PACKAGE}."):
+            if all(_exists(module, alias.name) for alias in node.names):
+                continue
+            first, last = node.lineno - 1, node.end_lineno or node.lineno
+            statements = "; ".join(_binding(module, alias.name, alias.asname or alias.name) for alias in node.names)
+            lines[first:last] = [f"{' ' * node.col_offset}{statements}\n"] + ["\n"] * (last - first - 1)
+    return "".join(lines)
+
+
+def _binding(module: str, name: str, bound: str) -> str:
+    """Return a statement that binds what ``module`` had as ``name``."""
+    homes = [module] if _exists(module, name) else _homes().get(name, [])
+    if not homes:
+        return f"{bound} = " + _GONE.format(name=name, reason=f"the private name {module}.{name} is gone")
+    words = set(re.split("[._]", module))
+    home = max(homes, key=lambda other: len(words & set(re.split("[._]", other))))  # The most similar, of several.
+    return f"from {home} import {name} as {bound}"
+
+
+def _exists(module: str, name: str) -> bool:
+    try:
+        exec(f"from {module} import {name}", {})
+    except ImportError:
+        return False
+    return True
+
+
+@functools.cache
+def _homes() -> dict[str, list[str]]:
+    """Return, for each top-level name and each module's name, the modules or packages that define it."""
+    homes: dict[str, list[str]] = {}
+    for path in sorted(Path(ROOT, _PACKAGE).rglob("*.py")):
+        parts = path.relative_to(ROOT).with_suffix("").parts
+        module = ".".join(parts).removesuffix(".__init__")
+        package, _, name = module.rpartition(".")
+        homes.setdefault(name, []).append(package)
+        for node in ast.parse(path.read_bytes()).body:
+            targets = getattr(node, "targets", [getattr(node, "target", node)])
+            for defined in filter(None, (getattr(each, "id", getattr(each, "name", "")) for each in targets)):
+                homes.setdefault(defined, []).append(module)
+    return homes
