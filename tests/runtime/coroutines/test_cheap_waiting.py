@@ -74,7 +74,7 @@ def test_a_waiter_that_only_asyncio_has_woken_is_not_searched_again() -> None:
 def test_dataclasses_enums_and_times_need_no_pickler(method: str) -> None:
     client = Log().open()
     scheduler = client.create(Scheduler)
-    with mock.patch.object(effects, "size_of", side_effect=AssertionError):
+    with mock.patch.object(effects, "is_savable", side_effect=AssertionError):
         client.park(scheduler, method, 1)
         client.call(scheduler, "advance")
         assert list(map(result, client.send(calling(scheduler, "advance")))) == [None, 1]

@@ -19,7 +19,7 @@ import concoord_ray as concoord
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.executor.state_machine.effects import effects
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.pickling.state.probe_pickling import size_of
+from concoord_ray.runtime.pickling.state.probe_pickling import is_savable
 from tests.executor.state_machine.log import Client, Log, calling, error, result
 from tests.runtime.coroutines.restored import RebornLog
 from tests.runtime.coroutines.test_identities import check
@@ -119,7 +119,7 @@ def test_a_variable_that_is_left_over_does_no_harm(client: Client) -> None:
 @pytest.mark.parametrize("size", [10, 10_000])
 def test_arrays_are_kept_and_one_pickler_tries_them(client: Client, size: int) -> None:
     keeper = client.create(Keeper)
-    with mock.patch.object(effects, "size_of", wraps=size_of) as tried:
+    with mock.patch.object(effects, "is_savable", wraps=is_savable) as tried:
         client.park(keeper, "keeps_arrays", size)
     assert tried.call_count == len(client.log.machines)
     assert result(client.log.pass_time(1)[0]) == 50 * size
