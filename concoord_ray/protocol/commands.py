@@ -941,7 +941,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     name: str | None
     class_name: str
     methods: dict[str, int]
-    #: The constructor's arguments as text, by name (``digests.constructor_arguments``).
+    #: The constructor's arguments as text, by name (``creation.constructor_arguments``).
     given: dict[str, str] = {}
     about: About = About()
     #: Starts at 1, and is incremented by each upgrade.

@@ -12,6 +12,7 @@ instead, as in ``@stored("Lock")``. They can then be moved and renamed freely. A
 - A new ``__setstate__`` of a built-in class must not need a call context, which ``snapshots.packs`` does not provide.
 - A function keeps its parameters, and a method that is saved as a callback keeps its name.
 - A public name without a tag stays importable from its module, by which users' pickles name it.
+- A tag does not free what Ray pickles, or what a stored digest covers, as in ``pickling.ray_types``. Both use modules.
 
 ``tests/formats/saved_names.json`` records all that, and a test fails if it changes. A new tag needs a golden scene.
 A stored value also keeps its meaning, such as its unit or its encoding. ``tests/formats/transcripts`` checks that.
