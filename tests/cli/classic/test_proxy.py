@@ -375,7 +375,10 @@ def test_a_proxy_works_in_a_forked_child() -> None:
         counter = Proxy(served.where)
         child = os.fork()
         if child == 0:
-            os._exit(counter._concoord_call("increment", (), {}))
+            try:
+                os._exit(counter._concoord_call("increment", (), {}))
+            finally:
+                os._exit(255)  # After an error, the child would go on to run the other tests.
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
         assert counter._concoord_call("increment", (), {}) == 2
 
