@@ -35,6 +35,7 @@ from tests.bench.comparisons import comparisons
 from tests.bench.durable_maps import durable_maps
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.inside_methods import inside_methods
+from tests.bench.interfaces import interfaces
 from tests.bench.many import many_callers, many_objects
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.object_calls import MEASURES, object_calls
@@ -382,6 +383,7 @@ def main() -> None:
     parser.add_argument("--tasks", action="store_true", help="only a method that awaits Ray tasks")
     parser.add_argument("--inside", action="store_true", help="only awaits, clocks and sets in a method; bulk methods")
     parser.add_argument("--workers", action="store_true", help="only .remote() in async actors and in tasks")
+    parser.add_argument("--interfaces", action="store_true", help="only containers and families, by each way to call")
     parser.add_argument("--callers", action="store_true", help="only the calls of up to 16 processes")
     parser.add_argument("--keys", type=int, nargs="?", const=100_000, metavar="N", help="only a restart with N keys")
     parser.add_argument("--objects", nargs="?", const="all", choices=["all", *MEASURES], help="only objects' calls")
@@ -415,6 +417,7 @@ def main() -> None:
         "tasks": lambda: awaited_tasks("bench", rounds),
         "inside": lambda: inside_methods("bench", rounds),
         "workers": lambda: worker_calls("bench", rounds),
+        "interfaces": lambda: interfaces("bench", rounds),
         "callers": lambda: many_callers("bench", rounds),
         "objects": lambda: object_calls("bench", rounds, options.objects),
         "keys": lambda: many_objects("bench", options.keys),
@@ -462,6 +465,8 @@ def main() -> None:
                 found += outgoing_calls("bench-stored", rounds, is_durable=True)
             with _ensemble("bench"):
                 found += object_calls("bench", rounds)
+            with _ensemble("bench"):
+                found += interfaces("bench", rounds)
             with _ensemble("bench"):  # Its own, since replicas that have imported NumPy seed it for every call.
                 found += inside_methods("bench", rounds)
                 found += library_results("bench", rounds)
