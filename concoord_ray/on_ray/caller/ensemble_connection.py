@@ -160,7 +160,7 @@ class EnsembleConnection:
         if known.members and not self._is_inherited:  # Ask the GCS for the gateway while the client connects.
             self.client.learn(gcs.find_gateway(plan, gateway_index(node_id)))
         #: By method name, whether a ref may be taskless before its result is known. True while every result of
-        #: ``.remote()`` was simple, and no ref was pickled before it had its value.
+        #: ``.remote()`` was simple, and no ref was pickled before it had a simple value.
         self.is_taskless: dict[str, bool] = {}
         self.exit_guard: ExitGuard | None = None  # The newest, if this is a worker that has had such a ref.
         self.loop_budget = LoopBudget()  # Decides whether ``.remote()`` may briefly block an event loop.

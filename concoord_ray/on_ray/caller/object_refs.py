@@ -44,6 +44,7 @@ from concoord_ray.client.calls import (
 )
 from concoord_ray.client.pending_call import PARKS, RELEASES, PendingCall
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, ResultTooLarge
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.caller.awaited_refs import (
     AnsweredRef,
     AwaitedRef,
@@ -252,7 +253,8 @@ def _start_with_cheapest_ref(
         if call.flags & _ACQUIRES and getattr(call.outcome, "outcome", None) is Outcome.VALUE:
             return ItemRef(ref, call)
         return ref
-    if may_resolve_later and _is_simple(call) and taskless_refs is not None:
+    # A finalizer on the client's loop must not wait for the thread that starts an ``ExitGuard``.
+    if may_resolve_later and _is_simple(call) and taskless_refs is not None and not client.is_on_loop:
         return _pending_ref(connection, taskless_refs, call, finished)
     return by_gateway(connection, call, finished)
 
@@ -296,8 +298,7 @@ def _pending_ref(
     guard = connection.exit_guard
     if guard is None or not guard.enter(call):
         guard = connection.exit_guard = ExitGuard(connection.client, call, partial(_start_gateway_task, connection))
-    prefer_gateway = partial(connection.is_taskless.update, {_method_of(call): False})
-    ref = PendingRef(taskless_refs.new(), call, taskless_refs, prefer_gateway)
+    ref = PendingRef(connection.client, call, taskless_refs, partial(_forwarding_ref, connection))
     first = threading.Lock()  # The call may end just while this thread subscribes.
 
     def resolved(status_reply: bytes | None) -> None:
@@ -317,7 +318,24 @@ def _pending_ref(
 
 def _start_gateway_task(connection: EnsembleConnection, placeholder: PendingCall) -> None:
     """Start a task on the gateway that is pending until ``placeholder`` has ended."""
-    _plain_gateway_ref(connection, placeholder, lambda: None, None).future()  # Ray would print an unread error.
+    _parentless_gateway_ref(connection, placeholder, lambda: None).future()  # Ray would print an unread error.
+
+
+def _forwarding_ref(connection: EnsembleConnection, placeholder: PendingCall, retained: object) -> ray.ObjectRef[Any]:
+    """Return a gateway ref to send in place of a ``PendingRef``. The method's later calls get one from the start."""
+    connection.is_taskless[_method_of(placeholder)] = False
+    return _parentless_gateway_ref(connection, placeholder, [retained].clear)
+
+
+def _parentless_gateway_ref(
+    connection: EnsembleConnection, placeholder: PendingCall, finished: Callable[[], None]
+) -> ray.ObjectRef[Any]:
+    """Get a gateway ref on another thread, so that cancelling the running task does not cancel it.
+
+    This also works inside Ray's pickler, which is not reentrant.
+    """
+    with ThreadPool(1) as other_thread:
+        return other_thread.submit(_plain_gateway_ref, connection, placeholder, finished, None).result()
 
 
 def _resolve(

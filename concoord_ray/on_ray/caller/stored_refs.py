@@ -34,7 +34,8 @@ from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.cluster.dispatchers import find_dispatchers, start_dispatcher
 from concoord_ray.on_ray.ray_private.object_locations import is_owned_here, location_of, ref_at
-from concoord_ray.on_ray.ray_private.worker import before_disconnect, current_job, is_ray_client
+from concoord_ray.on_ray.ray_private.ref_counts import without_alias
+from concoord_ray.on_ray.ray_private.worker import before_disconnect, current_job, is_exiting_worker, is_ray_client
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.outgoing import ObjectLocation, RefKey, RefResult, ResultKind, SentRef, keys_in
 from concoord_ray.runtime.pickling.interface.values import CalleeTypes, why_unreadable
@@ -57,6 +58,7 @@ def describe(ref: Any, job: str | None = None) -> SentRef:
 def deposit(ensemble_name: str, refs: dict[str, Any]) -> None:
     """Have this job's dispatcher hold these refs, given by their keys, so that Ray does not free their values."""
     connection = connection_to(ensemble_name)
+    refs = {key: without_alias(ref) for key, ref in refs.items()}
     if not all(map(is_owned_here, refs.values())):  # Wait, since such a value must survive if this process dies.
         start_dispatcher(connection.plan, current_job()).keep.remote(refs).future().result(_DISPATCHER_TIMEOUT_S)
     _RENEWER.add(_Deposit(connection, refs))
@@ -174,7 +176,7 @@ class _RefRenewer:
 
     def _run(self) -> None:
         """The background thread: periodically renew deposits and leases and borrow refs. Exit when none are left."""
-        while True:
+        while not is_exiting_worker():
             with self._in_round:  # Disconnecting from Ray waits for this lock.
                 try:
                     self._sort_added()  # Move the work that other threads have queued in ``_added`` to its lists.

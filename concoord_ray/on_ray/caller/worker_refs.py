@@ -5,14 +5,13 @@ A worker differs from a driver in two ways:
 - Ray stops a worker as soon as it wants to exit and has no pending task. Calls in flight could then be lost, and a
   thread that resolved a ref would end the process. So one task on the gateway stays pending for them (``ExitGuard``).
 - Ray never reports that other processes have dropped a taskless ref. Its value would stay in memory, and a task's
-  worker could never exit. So another process gets a copy that contains the value (``PendingRef.shared``).
+  worker could never exit. So another process gets a copy that contains the value, or else a gateway ref for the same
+  call that compares equal (``PendingRef.shared``).
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
-import time
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
@@ -21,18 +20,17 @@ from weakref import WeakSet
 import ray
 from typing_extensions import override
 
+from concoord_ray.client.calls import is_result
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import NO_RESULT, PendingCall
 from concoord_ray.client.sleep_and_wake import waker_of
 from concoord_ray.on_ray.caller.awaited_refs import AnsweredRef
+from concoord_ray.on_ray.ray_private.ref_counts import ForwardedRef
 from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs
 from concoord_ray.protocol.commands import Acknowledge
 
 #: The calls that begin within this time share an ``ExitGuard``. A worker's exit is delayed by about as much.
 _GUARD_S = 0.1
-#: Pickling waits for a ref's value until the ref is this old. The bound is for an outage, or for a call that parks
-#: although its handle is too old to know that.
-_SHARE_WITHIN_S = 5.0
 
 
 class ExitGuard:
@@ -73,20 +71,20 @@ class ExitGuard:
 class PendingRef(AnsweredRef):
     """A worker's taskless ref that may have no value yet. Awaiting it needs none of Ray's threads."""
 
-    __slots__ = ("_copy", "_is_resolved", "_made_s", "_on_early_share", "_status_reply", "_taskless_refs", "_wakers")
+    __slots__ = ("_client", "_copy", "_is_resolved", "_new_gateway_ref", "_status_reply", "_taskless_refs", "_wakers")
 
     def __init__(
         self,
-        ref: ray.ObjectRef[Any],
+        client: Client,
         call: PendingCall,
         taskless_refs: TasklessRefs,
-        on_early_share: Callable[[], None],
+        new_gateway_ref: Callable[[PendingCall, object], ray.ObjectRef[Any]],
     ) -> None:
-        """``on_early_share`` is called if another process is to get the ref before it has its value."""
-        super().__init__(ref, call)
+        """``new_gateway_ref`` returns a ref for a placeholder's outcome, and retains an object until that resolves."""
+        super().__init__(taskless_refs.new(), call)
+        self._client = client
         self._taskless_refs = taskless_refs
-        self._on_early_share = on_early_share
-        self._made_s = time.monotonic()
+        self._new_gateway_ref = new_gateway_ref
         self._is_resolved = False
         self._status_reply: bytes | None = None
         self._wakers: list[Callable[[None], object]] = []
@@ -96,33 +94,56 @@ class PendingRef(AnsweredRef):
         """Wake those who wait for the value. ``status_reply`` contains it, unless it is in the object store."""
         self._status_reply = status_reply
         self._is_resolved = True
-        for wake in tuple(self._wakers):
+        self._wake_all()
+
+    def _wake_all(self) -> None:
+        while self._wakers:
+            try:
+                wake = self._wakers.pop(0)
+            except IndexError:  # Another thread has taken the last.
+                return
             wake(None)
 
     @override
     def shared(self) -> ray.ObjectRef[Any]:
-        if self._copy is None:  # Decide once: a holder of the value does not keep the original alive for others.
-            if not self._is_resolved:
-                self._on_early_share()
-                self._block()
-            status_reply = self._status_reply
-            self._copy = self._taskless_refs.fill(self.binary(), status_reply) if status_reply else self.original
+        if self._copy is None:
+            if self._status_reply is not None:
+                self._copy = self._taskless_refs.fill(self.binary(), self._status_reply)
+                self._mark_read()
+            else:
+                self._copy = self._forward()
         return self._copy
 
-    def _block(self) -> None:
-        gate = threading.Lock()  # An ``Event`` would not do: the client's loop has to take its lock to set it.
-        gate.acquire()
-        self._wakers.append(lambda _: gate.release())  # Before reading the flag, which ``resolved`` sets first.
-        if not self._is_resolved:
-            gate.acquire(timeout=max(0.0, self._made_s + _SHARE_WITHIN_S - time.monotonic()))
+    def _forward(self) -> ray.ObjectRef[Any]:
+        """Return a gateway ref that gets the same result."""
+        call = self._call
+        placeholder = PendingCall(call.command)  # It is never sent.
+        ref = self._new_gateway_ref(placeholder, self)  # This ref keeps the unnamed objects in the result until then.
+
+        def forward(_: None) -> None:
+            self._mark_read()
+            self._client.on_loop(placeholder.end, call.outcome)
+
+        self._when_resolved(forward)
+        return ForwardedRef(ref, self.binary())
+
+    def _when_resolved(self, wake: Callable[[None], object]) -> None:
+        """Call ``wake`` when the ref has its value."""
+        self._wakers.append(wake)  # Before reading the flag, which ``resolved`` sets first.
+        if self._is_resolved:
+            self._wake_all()
+
+    def _mark_read(self) -> None:
+        """Keep Ray from printing this ref's error as unread, since the copy reports it."""
+        if not is_result(self._call.outcome):
+            self.original.future()
 
     @override
     def _wait(self) -> Generator[Any, None, None]:
+        if self._is_resolved:
+            yield from super()._wait()
+            return
         loop = asyncio.get_running_loop()
         resolved = loop.create_future()
-        wake = partial(waker_of(loop).wake, resolved)
-        self._wakers.append(wake)  # Before reading the flag, which ``resolved`` sets first.
-        try:
-            yield from super()._wait() if self._is_resolved else resolved.__await__()
-        finally:
-            self._wakers.remove(wake)
+        self._when_resolved(partial(waker_of(loop).wake, resolved))
+        yield from resolved.__await__()

@@ -11,7 +11,7 @@ from typing import Any
 import ray
 
 from concoord_ray.on_ray.ray_private import find, signs_of_change
-from concoord_ray.on_ray.ray_private.ref_counts import RefAlias
+from concoord_ray.on_ray.ray_private.ref_counts import without_alias
 from concoord_ray.on_ray.ray_private.worker import ReadyRef, current_job, is_ray_client, worker_id
 from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.protocol.outgoing import ObjectLocation
@@ -32,9 +32,7 @@ def location_of(ref: Any) -> ObjectLocation:
     If Ray's internals change: this raises, and no ref can be stored.
     """
     core = _core_worker()
-    if isinstance(ref, RefAlias):
-        ref.on_passed()
-        ref = ref.shared()
+    ref = without_alias(ref)
     if type(ref) is ReadyRef:
         return ObjectLocation(cluster_of(current_job()), *ref._parts)
     return ObjectLocation(cluster_of(current_job()), ref.binary(), core.get_owner_address(ref))

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Any
 
 import ray
+from typing_extensions import override
 
 from concoord_ray.on_ray.ray_private import find, signs_of_change
 from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER, RefSubclass
@@ -137,9 +138,37 @@ class RefAlias(RefSubclass):
 
     def __reduce__(self) -> tuple[Any, ...]:
         self.on_passed()
-        return operator.getitem, ((self.shared(),), 0)  # A process without this package can load that.
+        return operator.getitem, ((self.shared(),), 0)  # This loads as the shared ref itself.
 
     def __repr__(self) -> str:
         return repr(self.original)
 
     __str__ = __repr__
+
+
+class ForwardedRef(RefAlias):
+    """A ref that stands in for another with the same value, and so is equal to that ref in every process."""
+
+    __slots__ = ("_identity",)
+
+    def __init__(self, original: ray.ObjectRef[Any], identity: bytes) -> None:
+        super().__init__(original)
+        self._identity = identity
+
+    @override
+    def identity(self) -> bytes:
+        return self._identity
+
+    def __hash__(self) -> int:
+        return hash(ray.ObjectRef(self._identity))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ForwardedRef, (self.original, self._identity)
+
+
+def without_alias(ref: Any) -> Any:
+    """Return the ref that another process would get, as one that a process of any release can unpickle."""
+    while isinstance(ref, RefAlias):
+        ref.on_passed()
+        ref = ref.shared()
+    return ref

@@ -15,13 +15,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from typing import Any, NamedTuple
 
 import ray
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.ray_private import find, signs_of_change
-from concoord_ray.on_ray.ray_private.worker import ReadyRef, StoredValue, before_disconnect, is_worker
+from concoord_ray.on_ray.ray_private.worker import ReadyRef, StoredValue, before_disconnect, is_exiting_worker
 
 logger = logging.getLogger(__name__)
 
@@ -213,13 +214,13 @@ class TasklessRefs:
         buffer = None
         data = value if type(value) is bytes else serialized.to_bytes()  # Ray stores bytes as they are.
         stored = StoredValue(key, self._address, serialized.metadata, data)
-        failures: tuple[type[Exception], ...] = ray.exceptions.RayError, *signs_of_change()
+        failures: tuple[type[Exception], ...] = ray.exceptions.RayError, futures.TimeoutError, *signs_of_change()
         try:
-            storing = store(stored)
+            storing = store(stored).future()  # ``ray.get`` would warn in an async actor, even on this thread.
             until_s = time.monotonic() + _STORE_WITHIN_S
-            while not (self._is_closed or ray.wait([storing], timeout=_POLL_S)[0] or time.monotonic() > until_s):
+            while not (self._is_closed or futures.wait([storing], _POLL_S).done or time.monotonic() > until_s):
                 pass  # Poll, so that a shutdown ends the wait.
-            ray.get(storing, timeout=0)  # Raises if the task has failed, or has not finished.
+            storing.result(0)  # Raises if the task has failed, or has not finished.
             buffer = self._core.get_if_local([self._unresolved[key]])[0].data  # Holding this pins the value.
         except failures as error:
             logger.info("a result is not put into the object store: %r", error)
@@ -243,8 +244,7 @@ class TasklessRefs:
             while lingering and time.monotonic() > lingering[0].since_s + _HANDOVER_S:
                 lingering.popleft()  # Dropping the entry unpins the buffer, and releases those handles.
             with self.in_use() as is_open:
-                # A worker's main thread ends just after its core has stopped, and long before ``ray.shutdown``.
-                if not (is_open and (threading.main_thread().is_alive() or not is_worker())):
+                if not is_open or is_exiting_worker():
                     continue
                 for key in tuple(self._stored):
                     if not self.is_referenced(key):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -156,6 +157,11 @@ def is_worker() -> bool:
         return ray.is_initialized() and _has_task()
 
 
+def is_exiting_worker() -> bool:
+    """Return whether Ray has stopped this worker's core for its exit. Using the core would end the process."""
+    return is_worker() and not threading.main_thread().is_alive()
+
+
 @functools.cache
 def _has_task() -> bool:
     """Return whether this process runs tasks, which never changes."""
@@ -287,8 +293,14 @@ class RefSubclass(ray.ObjectRef):  # type: ignore[type-arg]
 
     __slots__ = ()
 
+    def identity(self) -> bytes:
+        """Return the id by which this ref is compared."""
+        return self.binary()
+
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ray.ObjectRef) and other.binary() == self.binary()
+        if isinstance(other, RefSubclass):
+            return other.identity() == self.identity()
+        return isinstance(other, ray.ObjectRef) and other.binary() == self.identity()
 
     def __ne__(self, other: object) -> bool:
         return not self == other

@@ -24,6 +24,7 @@ _OBJECT_REFS = frozenset(
         "ClientObjectRef",
         "AnsweredRef",
         "AwaitedRef",
+        "ForwardedRef",
         "GrantRef",
         "ItemRef",
         "PendingRef",

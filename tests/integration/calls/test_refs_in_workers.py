@@ -7,6 +7,7 @@ import atexit
 import gc
 import os
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,13 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.process_watching import start_time
+from concoord_ray.on_ray.caller import object_refs
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.caller.loop_budget import LoopBudget
-from concoord_ray.on_ray.caller.worker_refs import PendingRef
+from concoord_ray.on_ray.caller.worker_refs import ExitGuard, PendingRef
+from concoord_ray.protocol.commands import Acknowledge
 from tests.integration.waiting import until
 from tests.support.ray_private import counts_of_refs
 
@@ -72,7 +76,11 @@ async def read_in_every_way(tally: Any, values: Any) -> list[Any]:
     assert await echo.remote(pending(tally, b"argument")) == b"argument"
     assert await tally.echo.remote(pending(tally, "our argument")) == "our argument"
     nested = pending(tally, "nested")
-    assert await echo.remote([nested]) == [nested]
+    assert set(await echo.remote([nested])) == {nested}
+    early = pending(tally, "early", 3_000_000)
+    (forwarded,) = await echo.remote([early])
+    assert {early: 1}[forwarded] == {forwarded: 1}[early] == 1
+    assert await forwarded == await early == "early"
     ref = pending(tally, "twice")
     abandoned = asyncio.ensure_future(ref)
     await asyncio.sleep(0)
@@ -83,14 +91,13 @@ async def read_in_every_way(tally: Any, values: Any) -> list[Any]:
     with pytest.raises(KeyError, match="missing") as raised:
         await pending(tally, KeyError("missing"))
     assert isinstance(raised.value, ray.exceptions.RayTaskError)
-    values["stored"] = [pending(tally, "stored")]
+    values["stored"] = [pending(tally, "stored", 3_000_000)]
     return [pending(tally, "returned"), pending(tally, KeyError("returned"))]
 
 
-def test_a_pending_ref_serves_every_reader_and_outlives_its_worker() -> None:
+def test_a_pending_ref_serves_every_reader() -> None:
     runner, values = Runner.remote(), concoord.Map.remote()
     returned, failed = ray.get(runner.run.remote(read_in_every_way, Tally.remote(), values), timeout=2 * WAIT_S)
-    ray.kill(runner)
     assert ray.get([returned, *values["stored"]], timeout=WAIT_S) == ["returned", "stored"]
     with pytest.raises(KeyError, match="returned"):
         ray.get(failed, timeout=WAIT_S)
@@ -164,9 +171,57 @@ def in_a_task(tally: Any, *, returns_refs: bool) -> tuple[int, list[Any]]:
 def test_the_calls_of_a_task_outlive_it_and_its_worker_exits(*, returns_refs: bool) -> None:
     tally = Tally.remote()
     pid, refs = ray.get(in_a_task.remote(tally, returns_refs=returns_refs), timeout=2 * WAIT_S)
-    until(lambda: start_time(pid) is None)
     assert ray.get(refs, timeout=WAIT_S) == list(range(1, CALLS + 1))[: len(refs)]
+    del refs
+    until(lambda: start_time(pid) is None)
     assert tally.add() == CALLS + 1
+
+
+async def return_large_values(tally: Any) -> list[Any]:
+    early, late = pending(tally, bytes(200_000), 3_000_000), pending(tally, bytes(300_000))
+    await late
+    return [early, late]
+
+
+@ray.remote(num_cpus=0, max_calls=1, max_retries=0)
+def large_values_of_a_task(tally: Any) -> tuple[int, list[Any]]:
+    return os.getpid(), asyncio.run(return_large_values(tally))
+
+
+def test_a_worker_exits_once_the_large_values_that_it_has_returned_are_dropped() -> None:
+    pid, refs = ray.get(large_values_of_a_task.remote(Tally.remote()), timeout=2 * WAIT_S)
+    assert list(map(len, ray.get(refs, timeout=WAIT_S))) == [200_000, 300_000]
+    del refs
+    until(lambda: start_time(pid) is None)
+
+
+async def call_and_sleep(tally: Any, started: Any) -> None:
+    """Hold a guard open, as a call does that has not ended."""
+    await pending(tally, 0)
+    connection = connection_to(tally._ensemble_name)
+    connection.unended = PendingCall(Acknowledge())
+    start_task = partial(object_refs._start_gateway_task, connection)
+    connection.held_guard = ExitGuard(connection.client, connection.unended, start_task)
+    await started.release.aio()
+    await asyncio.sleep(WAIT_S)
+
+
+async def is_guard_pending(tally: Any) -> bool:
+    await asyncio.sleep(3)  # Ray may take two seconds to deliver a cancellation.
+    connection = connection_to(tally._ensemble_name)
+    is_pending = connection.held_guard._placeholder.outcome is None
+    del connection.unended
+    return is_pending
+
+
+def test_cancelling_a_method_does_not_end_the_guard_of_other_calls() -> None:
+    runner, tally, started = Runner.remote(), Tally.remote(), concoord.Semaphore.remote(0)
+    sleeping = runner.run.remote(call_and_sleep, tally, started)
+    assert started.acquire(timeout=WAIT_S)
+    ray.cancel(sleeping, recursive=True)
+    with pytest.raises(ray.exceptions.TaskCancelledError):
+        ray.get(sleeping, timeout=WAIT_S)
+    assert ray.get(runner.run.remote(is_guard_pending, tally), timeout=2 * WAIT_S)
 
 
 async def call_and_exit(tally: Any, marker: Path) -> None:
