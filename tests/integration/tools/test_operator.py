@@ -1,7 +1,8 @@
-"""The operator's tools: ``ps``, ``inspect``, ``kill-session`` and ``web``."""
+"""The operator's tools: ``ps``, ``inspect``, ``kill-session``, ``cancel-call`` and ``web``."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import signal
@@ -100,6 +101,21 @@ def test_commands_find_inspect_and_free_a_stuck_lock_and_print_json(
     lock.release()
     tested_elsewhere = {"call", "archive"}
     assert set(found) | tested_elsewhere == {each for each in SUBCOMMANDS if "--json" in help_of(each, capsys)}
+
+
+def test_a_command_cancels_a_suspended_call(cluster: str) -> None:
+    class Door:
+        async def knock(self) -> None:
+            await asyncio.Event().wait()
+
+    door = concoord.replicated(Door).options(name="door").remote()
+    ref = door.knock.remote()
+    (call,) = until(lambda: [call for call in concoord.ps().suspended.calls if call.method == "knock"])
+    assert call.id in command(cluster, "ps").stdout
+    assert command(cluster, "cancel-call", call.id).stdout == "The call of Door.knock is cancelled.\n"
+    with pytest.raises(concoord.CallCancelled):
+        ray.get(ref, timeout=TIMEOUT_S)
+    assert command(cluster, "cancel-call", call.id).returncode == 2
 
 
 class Crosser:
