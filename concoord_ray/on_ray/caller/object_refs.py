@@ -239,7 +239,7 @@ def _start_with_cheapest_ref(
     may_resolve_later = not is_cancellable and connection.is_taskless.get(_method_of(call), not in_worker)
     if may_resolve_later and not in_worker and taskless_refs is not None:
         ref = taskless_refs.new()
-        call.on_end = partial(_resolve, connection, ref.binary(), finished, lambda _: None)
+        call.on_end = partial(_resolve, connection, taskless_refs, ref.binary(), finished, lambda _: None)
         client.begin(call)
         return ref
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _ACQUIRES else _WAIT_FOR_REPLY_S
@@ -308,7 +308,7 @@ def _pending_ref(
     def ended(call: PendingCall) -> None:
         call.on_end = None
         if first.acquire(blocking=False):
-            _resolve(connection, ref.binary(), finished, resolved, call)
+            _resolve(connection, taskless_refs, ref.binary(), finished, resolved, call)
 
     call.on_end = ended  # Before reading ``outcome``: ``end`` sets ``outcome``, then reads ``on_end``.
     if call.outcome is not None:
@@ -340,6 +340,7 @@ def _parentless_gateway_ref(
 
 def _resolve(
     connection: EnsembleConnection,
+    taskless_refs: TasklessRefs,
     key: bytes,
     finished: Callable[[], None],
     resolved: Callable[[bytes | None], None],
@@ -347,10 +348,9 @@ def _resolve(
 ) -> None:
     """Give the taskless ref ``key`` the result of a call that has ended, and pass its status reply to ``resolved``.
 
+    ``taskless_refs`` must have made the ref: threads that race for a connection's first ref may each create their own.
     A result that turns out not to be simple is put into the object store through the gateway.
     """
-    taskless_refs = connection.taskless_refs
-    assert taskless_refs is not None
 
     def store() -> None:
         try:

@@ -21,6 +21,7 @@ from concoord_ray.on_ray.caller import object_refs
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.caller.loop_budget import LoopBudget
 from concoord_ray.on_ray.caller.worker_refs import ExitGuard, PendingRef
+from concoord_ray.on_ray.ray_private.refs_without_tasks import taskless_refs
 from concoord_ray.protocol.commands import Acknowledge
 from tests.integration.waiting import until
 from tests.support.ray_private import counts_of_refs
@@ -101,6 +102,14 @@ def test_a_pending_ref_serves_every_reader() -> None:
     assert ray.get([returned, *values["stored"]], timeout=WAIT_S) == ["returned", "stored"]
     with pytest.raises(KeyError, match="returned"):
         ray.get(failed, timeout=WAIT_S)
+
+
+def test_a_ref_resolves_although_another_thread_has_replaced_its_factory(ensemble: concoord.Ensemble) -> None:
+    tally = Tally.remote()
+    ref = tally.add.remote(10_000_000)
+    connection_to(ensemble.name).taskless_refs = taskless_refs()
+    assert ray.get(ref, timeout=WAIT_S) == 1
+    assert tally.add() == 2
 
 
 async def learn(tally: Any) -> list[bool]:
