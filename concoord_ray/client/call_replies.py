@@ -1,4 +1,4 @@
-"""What a client does with the reply to a call, with its refusal, and with the failure of its request.
+"""Handle a call's reply, its refusal, and the failure of its request.
 
 ``call_lifecycle`` has the terms and the invariants, and sends the calls.
 """

@@ -37,7 +37,7 @@ class Service:
 
 @ray.remote(num_cpus=0)
 class _Plain(Service):
-    """What a user would write in place of the built-in objects."""
+    """A plain actor in place of the built-in objects."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -19,7 +19,7 @@ OF_SCRIPT = "__main__:"
 
 
 class Relation(enum.Enum):
-    """What this script's class is to a stored class with other code."""
+    """The relation of this script's class to a stored class with other code."""
 
     EDIT = enum.auto()
     UNRELATED = enum.auto()

@@ -1,4 +1,4 @@
-"""What a worker needs in order to resolve a taskless ref after ``.remote()`` has returned it, as a driver does.
+"""Let a worker resolve a taskless ref after ``.remote()`` has returned it, as a driver does.
 
 A worker differs from a driver in two ways:
 

@@ -29,7 +29,7 @@ STREAKS_SINCE = 14
 
 
 class Streak(NamedTuple):
-    """What the next burst needs to know of a streak. It is stored as a plain tuple."""
+    """A streak's record for its next burst. It is stored as a plain tuple."""
 
     n_bursts: int
     #: Whether a command has started the streak, as opposed to a timer.

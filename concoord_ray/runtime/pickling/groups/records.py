@@ -1,4 +1,4 @@
-"""What the picklers need of the state machine's groups and objects, which ``tables.groups`` defines."""
+"""The picklers' view of the state machine's groups and objects, which ``tables.groups`` defines."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class UnloadedView(Protocol):
 
 
 class FrozenView(Protocol):
-    """What changes when a quarantined group is loaded, if it was copied from another state."""
+    """The changes made on loading a quarantined group that was copied from another state."""
 
     #: The current id for each object id in its data.
     new_ids: dict[int, int]
