@@ -4,7 +4,9 @@
 # make server  one archive with which the `concoord` command runs where there is only Ray
 # The rest is for work on the package itself. PYTHON chooses the interpreter: make test PYTHON=python3.12
 
-PYTHON ?= python3
+# The newest Python for which Ray has a build, if it is installed.
+NEWEST := python$(shell cat .python-version)
+PYTHON ?= $(shell $(NEWEST) -c '' 2>/dev/null && echo $(NEWEST) || echo python3)
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 
@@ -118,7 +120,7 @@ clean:
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; v = sys.version_info[:2]; sys.exit(None if (3, 10) <= v <= (3, 14) else \
-	  "%s is Python %d.%d; concoord_ray needs 3.10 to 3.14. Name one: make PYTHON=python3.11" % ((sys.executable,) + v))'
+	  "%s is Python %d.%d; concoord_ray needs 3.10 to 3.14, as Ray does. Name one: make PYTHON=python3.14" % ((sys.executable,) + v))'
 	$(PYTHON) -m venv $(VENV)
 
 # Editable: what is in the tree is what runs, in this process and in the workers that Ray starts.

@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make test
@@ -47,7 +47,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}
   gate:
     name: ${{ matrix.job }}
@@ -57,7 +57,7 @@ jobs:
       fail-fast: false
       matrix:
         job:
-          [3.13-ray, 3.13-noray, 3.11-runtime, 3.10-runtime, 3.12-runtime, 3.14-runtime, 3.13-simulator, 3.11-updates,
+          [3.14-ray, 3.14-noray, 3.11-runtime, 3.10-runtime, 3.12-runtime, 3.13-runtime, 3.14-simulator, 3.11-updates,
            lint, docs]
     steps:
       - uses: actions/checkout@v5
@@ -66,6 +66,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.job }} # Namespaces need root.

@@ -22,9 +22,9 @@ jobs:
       fail-fast: false
       matrix:
         job:
-          [3.12-programs, 3.13-faults, 3.11-deploy, 3.13-searches,
-           3.11-noray, 3.10-noray, 3.12-noray, 3.14-noray, 3.12.2-noray, 3.13.0-noray,
-           3.11-examples, 3.11-libraries, 3.10-exits, 3.12.2-exits, 3.14-exits, 3.11-versions, 3.11-service]
+          [3.12-programs, 3.13-faults, 3.11-deploy, 3.14-searches,
+           3.11-noray, 3.10-noray, 3.12-noray, 3.13-noray, 3.12.2-noray, 3.13.0-noray,
+           3.14-examples, 3.14-libraries, 3.10-exits, 3.12.2-exits, 3.14-exits, 3.14-versions, 3.14-service]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -32,6 +32,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.job }} # Namespaces need root.
