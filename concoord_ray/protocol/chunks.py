@@ -96,7 +96,7 @@ class ChunkedReader(io.IOBase):
         self._chunks = chunks
         self._offset = begin
 
-    def read(self, size: int, /) -> bytes:
+    def read(self, size: int, /) -> bytes:  # type: ignore[override]  # The base has no ``read`` at run time.
         """Return the next ``size`` bytes, or as many as are left."""
         data = self._chunks.cut(self._offset, size)
         self._offset += len(data)

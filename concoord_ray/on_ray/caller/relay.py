@@ -186,9 +186,9 @@ class Relay:
 
     def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> ray.ObjectRef[Any]:
         """Return the ref of a gateway's ``collect``. The relay owns it, and the caller has to ``follow`` it."""
-        ref: ray.ObjectRef[Any]
-        (ref,) = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen)
-        return ref
+        collect = self._actor.collect.options(max_task_retries=-1)
+        refs: list[ray.ObjectRef[Any]] = self._wait(collect, gateway, is_unseen)
+        return refs[0]
 
     def follow(self, key: str, resolved: Resolved, dropped: Callable[[], None], run: Callable[[Any], None]) -> None:
         """Forward the events of an acquire's ref to this process, so that an abandoned acquire leaves no lock held.

@@ -268,7 +268,8 @@ def split_reduction(reduced: tuple[Any, ...]) -> tuple[tuple[Any, ...], Any, Any
 
     The arguments begin with the reduction's callable, unless that is just the ``__new__`` of the value's class.
     """
-    function, args, state, list_items, dict_items = (*reduced, None, None, None)[:5]
+    padded: tuple[Any, ...] = (*reduced, None, None, None)
+    function, args, state, list_items, dict_items = padded[:5]
     arguments = args[1:] if function is copyreg.__newobj__ else (function, *args)  # type: ignore[attr-defined]
     return arguments, state, list_items, dict_items
 

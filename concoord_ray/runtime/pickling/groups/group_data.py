@@ -108,7 +108,7 @@ class _Input(ChunkedReader):
     object_id: int
 
     @override
-    def read(self, size: int, /) -> bytes:
+    def read(self, size: int, /) -> bytes:  # type: ignore[override]
         if size > 8:  # Not the first bytes of a frame.
             mark(self.object_id, "__setstate__")
         return super().read(size)

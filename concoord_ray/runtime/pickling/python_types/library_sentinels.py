@@ -151,7 +151,8 @@ def _members_of(holder: Any) -> Any:
     kind: Any = type(holder)
     if holder is functools and type(make_key := vars(holder).get("_make_key")) is FunctionType:
         # Also expose the sentinel that functools puts before the keyword arguments in cache keys.
-        return vars(holder) | dict(("<keywords>", *mark) for mark in make_key.__defaults__ or () if type(mark) is tuple)
+        marks: list[Any] = [("<keywords>", *mark) for mark in make_key.__defaults__ or () if type(mark) is tuple]
+        return vars(holder) | dict(marks)
     if kind is dict or kind is ModuleType or issubclass(kind, type):
         return holder if kind is dict else vars(holder)
     dict_of = dict_getter(kind) if kind.__dictoffset__ else None

@@ -87,7 +87,7 @@ class AwaitedActor:
     __slots__ = ("_awaited",)  # Any public name may be a method of the actor.
 
     def __init__(self, class_name: str, ref: Any) -> None:
-        self._awaited = [class_name, ref, None]
+        self._awaited: list[Any] = [class_name, ref, None]
 
     def concoord_handle(self) -> Any:
         """Return Ray's handle, or a stand-in whose calls fail if the actor was not created."""
