@@ -1,7 +1,8 @@
 """Call one method on many keys of a family, and stream the results, for ``Family.each``.
 
-The calls are ordinary pipelined calls, one for each key, so the ensemble needs nothing new. Other callers queue behind
-the calls in flight. Their number therefore adapts to the delay that they cause, as in TCP Vegas.
+Each key gets an ordinary ``.aio()`` call. ``async for`` runs the calls on its own event loop, and ``for`` on a
+background thread. Other callers queue behind the calls in flight. Their number therefore adapts to the delay that they
+cause, as in TCP Vegas.
 """
 
 from __future__ import annotations
@@ -10,18 +11,19 @@ import asyncio
 import math
 import time
 import warnings
+import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from concoord_ray.client.client_thread import Client
-from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.sleep_and_wake import Sleeper, waker_of
+from concoord_ray.protocol.net.sockets import ServerThread, new_event_loop
 from concoord_ray.runtime.typed import KeyResult, KeyResults
 
-#: Builds the unsent call for a key, and returns it with the client that is to send it.
-Prepare = Callable[[Any], tuple[Client, PendingCall]]
+#: Returns the coroutine of a key's call.
+_MakeCall = Callable[[Any], Coroutine[Any, Any, Any]]
+_Batch = list[tuple[Any, Coroutine[Any, Any, Any]]]
 
 _MIN_IN_FLIGHT = 2
 _MAX_IN_FLIGHT = 1000
@@ -46,15 +48,19 @@ class _AdaptiveWindow:
 class KeyCalls(KeyResults):
     """Sends calls as their results are consumed, so its memory is bounded by the window."""
 
-    def __init__(self, label: str, keys: Iterable[Any], prepare: Prepare) -> None:
+    def __init__(self, label: str, keys: Iterable[Any], make_call: _MakeCall) -> None:
         self._label = label
         self._keys: Iterator[Any] | None = iter(keys)
-        self._prepare = prepare
+        self._make_call = make_call
+        #: The event loop for a blocking consumer, and the function that stops its thread.
+        self._background: asyncio.AbstractEventLoop | None = None
+        self._stop_background: Callable[[], object] = lambda: None
+        self._tasks: set[asyncio.Task[None]] = set()  # A loop holds its tasks only weakly.
         self._window = _AdaptiveWindow()
         self._is_started = False
         #: The number of calls whose results have not been returned, and those of them that have ended.
         self._n_open = 0
-        self._ended: deque[tuple[Any, PendingCall | Exception, float]] = deque()
+        self._ended: deque[KeyResult | BaseException] = deque()
         #: Wakes the consumer. Whoever pops it may call it, which makes that happen once.
         self._wakers: deque[Callable[[object], object]] = deque(maxlen=1)
         #: Why the keys could not be listed. It is raised after the results of the calls that were made.
@@ -68,12 +74,17 @@ class KeyCalls(KeyResults):
     def __next__(self) -> KeyResult:
         self._is_started = True
         if self._wants_calls():
-            while self._keys is not None and self._n_open < self._window.size:
-                try:
-                    key = next(self._keys, _END)
-                except Exception as error:  # The user's iterable may raise anything.
-                    key, self._failure = _END, error
-                self._send(key)
+            loop = self._background_loop()
+            batch: _Batch = []
+            try:
+                while self._keys is not None and self._n_open < self._window.size:
+                    try:
+                        key = next(self._keys, _END)
+                    except Exception as error:  # The user's iterable may raise anything.
+                        key, self._failure = _END, error
+                    batch += self._calls_for(key)
+            finally:
+                loop.call_soon_threadsafe(self._start, batch)
         while self._n_open and not self._ended:
             sleeper = Sleeper()
             self._wakers.append(sleeper.wake)
@@ -89,7 +100,7 @@ class KeyCalls(KeyResults):
                     key = await anext(keys, _END) if isinstance(keys, AsyncIterator) else next(keys, _END)
                 except Exception as error:
                     key, self._failure = _END, error
-                self._send(key)
+                self._start(self._calls_for(key))
         while self._n_open and not self._ended:
             loop = asyncio.get_running_loop()
             future = loop.create_future()
@@ -100,42 +111,59 @@ class KeyCalls(KeyResults):
 
     def _wants_calls(self) -> bool:
         """Return whether to fill the window now. Calls that are sent together share a slot, which is cheaper."""
-        return not self._ended or self._n_open <= self._window.size / 2
+        return self._keys is not None and (not self._ended or self._n_open <= self._window.size / 2)
 
-    def _send(self, key: Any) -> None:
+    def _background_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the loop for a blocking consumer. It ends with the iteration, or once this iterator is freed."""
+        if self._background is None:
+            self._background = new_event_loop()
+            thread = ServerThread("concoord-each", _wait_for, self._background)
+            self._stop_background = stop = weakref.finalize(self, thread.stop)
+            stop.atexit = False
+        return self._background
+
+    def _calls_for(self, key: Any) -> _Batch:
+        """Return a key's call, if it can be made. The consumer runs this, and so counts as the caller."""
         if key is _END:
             self._keys = None
-            return
+            return []
+        calls = []
         try:
-            client, call = self._prepare(key)
-        except Exception as error:  # Such as a key of a wrong type, or a shard that does not run.
-            self._ended.append((key, error, 0.0))
-        else:
-            call.on_end = partial(self._on_end, key, time.monotonic())
-            client.begin(call)
+            calls.append((key, self._make_call(key)))
+        except Exception as error:  # Such as a key of a wrong type.
+            self._ended.append(KeyResult(key, None, error))
         self._n_open += 1
+        return calls
 
-    def _on_end(self, key: Any, sent_s: float, call: PendingCall) -> None:
-        """Queue a call that has ended. This runs on a client's loop."""
-        self._ended.append((key, call, time.monotonic() - sent_s))
-        call.is_received = True  # It has acquired nothing, so its reply can be acknowledged, even if nobody reads it.
+    def _start(self, batch: _Batch) -> None:
+        for key, call in batch:
+            task = asyncio.create_task(self._run(key, call))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _run(self, key: Any, call: Coroutine[Any, Any, Any]) -> None:
+        sent_s = time.monotonic()
+        result: KeyResult | BaseException
+        try:
+            result = KeyResult(key, await call, None)
+        except BaseException as error:  # The consumer raises what is no error, such as SystemExit.
+            result = KeyResult(key, None, error) if isinstance(error, Exception) else error
+        self._window.record(time.monotonic() - sent_s)
+        self._ended.append(result)
         if self._wakers:
-            try:
-                wake = self._wakers.pop()
-            except IndexError:  # The client of another shard was quicker.
-                return
-            wake(None)
+            self._wakers.pop()(None)
 
     def _pop(self, end: type[Exception]) -> KeyResult:
         if not self._ended:
+            self._stop_background()
             failure, self._failure = self._failure, None
             raise failure or end
-        key, call, latency_s = self._ended.popleft()
         self._n_open -= 1
-        if isinstance(call, Exception):
-            return KeyResult(key, None, call)
-        self._window.record(latency_s)
-        try:
-            return KeyResult(key, call.result(), None)
-        except Exception as error:  # The method may raise anything.
-            return KeyResult(key, None, error)
+        result = self._ended.popleft()
+        if isinstance(result, BaseException):
+            raise result
+        return result
+
+
+async def _wait_for(is_closed: asyncio.Event) -> None:
+    await is_closed.wait()

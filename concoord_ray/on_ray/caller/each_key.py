@@ -6,16 +6,11 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from msgspec.structs import replace
-
-from concoord_ray.client.client_thread import Client
 from concoord_ray.client.family_calls import KeyCalls
-from concoord_ray.client.pending_call import ACQUIRES, RELEASES, PendingCall
 from concoord_ray.inputs.quoting import quoted
-from concoord_ray.protocol.commands import Call, MethodFlag
-from concoord_ray.protocol.family_keys import shard_of, text_of_key
+from concoord_ray.protocol.commands import MethodFlag
 
-_NOT_FOR_EACH = ACQUIRES | RELEASES | MethodFlag.IN_CALLER | MethodFlag.AWAITS_LOSS
+_NOT_FOR_EACH = MethodFlag.ACQUIRES | MethodFlag.RELEASES | MethodFlag.IN_CALLER | MethodFlag.AWAITS_LOSS
 
 #: Replaces the ObjectRefs among (args, kwargs) by their values.
 _Resolve = Callable[[Any, Any], tuple[Any, Any]]
@@ -33,7 +28,7 @@ class EachKey:
             )
         self.__family = family
         self.__keys = keys
-        self.__options = options
+        self.__options = {name: value for name, value in options.items() if value is not None}
         self.__resolve = resolve
 
     def __getattr__(self, name: str) -> Callable[..., KeyCalls]:
@@ -46,35 +41,11 @@ class EachKey:
         return partial(self.__call, name)
 
     def __method(self, key: str | int, name: str) -> Any:
-        return getattr(self.__family[key], name).options(**self.__options)
+        method = getattr(self.__family[key], name)
+        return method.options(**self.__options) if self.__options else method
 
     def __call(self, name: str, /, *args: Any, **kwargs: Any) -> KeyCalls:
         args, kwargs = self.__resolve(args, kwargs)
-        family = self.__family
-        ensembles = family.concoord_info().ensembles
-        #: By shard, an unsent call that is copied for each key. So the arguments are pickled only once.
-        templates: dict[str, tuple[Any, PendingCall]] = {}
-
-        def prepare(key: Any) -> tuple[Client, PendingCall]:
-            key_text = text_of_key(key)
-            shard = shard_of(key_text, ensembles) if ensembles else ""
-            if shard not in templates or not templates[shard][0].is_usable():
-                connection = family[key].concoord_connection()
-                call, _ = self.__method(key, name)._pending_call(connection, args, kwargs, [], is_blocked=False)
-                templates[shard] = connection, call
-            connection, call = templates[shard]
-            command = call.command
-            assert type(command) is Call
-            (family_id, _), *others = command.family_keys  # The others are those of locks among the arguments.
-            return connection.client, PendingCall(
-                replace(command, family_keys=((family_id, key_text), *others)),
-                readonly=call.readonly,
-                flags=call.flags,
-                timeout_s=call.timeout_s,
-                wait_s=call.wait_s,
-                is_blocked=False,
-                about=call.about,
-            )
-
-        keys = family.keys() if self.__keys is None else self.__keys
-        return KeyCalls(f"each().{name}() of {family.name!r}", keys, prepare)
+        keys = self.__family.keys() if self.__keys is None else self.__keys
+        label = f"each().{name}() of {self.__family.name!r}"
+        return KeyCalls(label, keys, lambda key: self.__method(key, name).aio(*args, **kwargs))

@@ -54,10 +54,14 @@ class ServerThread:
         self._thread = threading.Thread(target=self._run, args=(serve,), name=name, daemon=True)
         self._thread.start()
 
-    def close(self, timeout_s: float | None = None) -> None:
-        """Stop the server, and wait until it has stopped, for at most ``timeout_s``. Safe to repeat."""
+    def stop(self) -> None:
+        """Tell the server to stop. Safe to repeat, and on any thread."""
         with contextlib.suppress(RuntimeError):  # The loop is closed already.
             self._loop.call_soon_threadsafe(self._is_closed.set)
+
+    def close(self, timeout_s: float | None = None) -> None:
+        """Stop the server, and wait until it has stopped, for at most ``timeout_s``. Safe to repeat."""
+        self.stop()
         self._thread.join(timeout_s)
 
     def _run(self, serve: Serve) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.client.family_calls import _MAX_IN_FLIGHT, _MIN_IN_FLIGHT, _AdaptiveWindow
+from tests.integration.waiting import until
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
 
@@ -91,6 +93,18 @@ def test_a_failing_listing_is_raised_after_the_results(tenants: Any) -> None:
     assert next(results).value == 1
     with pytest.raises(OSError, match="no more"):
         next(results)
+
+
+def test_a_blocking_loop_works_on_an_event_loop_and_leaves_no_thread_even_if_it_stops_early(tenants: Any) -> None:
+    async def first() -> Any:
+        return next(tenants.each(tenants.keys(prefix="eu/")).bill(1)).value
+
+    before = set(threading.enumerate())
+    assert asyncio.run(first()) == 1
+    finished = tenants.each(["broke"]).bill(1)
+    assert len(list(finished)) == 1
+    until(lambda: all(thread.name != "concoord-each" for thread in set(threading.enumerate()) - before))
+    assert (tenants["eu/a"].total(), tenants["eu/b"].total()) == (1, 1)
 
 
 def test_mistakes_are_named(tenants: Any) -> None:
