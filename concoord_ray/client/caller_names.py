@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
-from concoord_ray.client.thread_jobs import act_for_task, future_of_job, is_anyio_worker
+from concoord_ray.client.thread_jobs import act_for_task, is_anyio_worker, running_job
 from concoord_ray.protocol.callers import IN_TASK
 
 
@@ -91,9 +91,10 @@ def _number_of(task: object) -> int:
 
 def _name_thread() -> str:
     """Return the name of a thread that has no permanent name yet. A worker of anyio takes that of its current task."""
-    if is_anyio_worker() and (future := future_of_job(sys._getframe())) is not None:
+    if is_anyio_worker() and (job := running_job(sys._getframe())) is not None:
+        future = job.future
         if future not in _tasks:  # The name must not change while the job runs, even if its task is cancelled.
-            _tasks[future] = _number_of(act_for_task(future) or future)
+            _tasks[future] = _number_of(act_for_task(job) or future)
         return str(_tasks[future])
     _thread.name = str(next(_serials))
     return _thread.name

@@ -16,9 +16,9 @@ pytestmark = pytest.mark.usefixtures("concoord_local")
 
 
 def test_requests_do_not_share_the_lock_of_a_plain_fastapi_dependency():
-    concurrency = pytest.importorskip("fastapi.concurrency")
+    """FastAPI runs each half of such a dependency as a job of anyio."""
+    to_thread = pytest.importorskip("anyio.to_thread")
     lock = concoord.RLock.remote()
-    dependency = contextlib.contextmanager(lambda: (yield from holding()))
 
     def holding():
         with lock:
@@ -31,9 +31,12 @@ def test_requests_do_not_share_the_lock_of_a_plain_fastapi_dependency():
         return is_acquired
 
     async def request():
-        async with concurrency.contextmanager_in_threadpool(dependency()):
-            own = await concurrency.run_in_threadpool(try_lock)
-            return own, await asyncio.create_task(concurrency.run_in_threadpool(try_lock))
+        dependency = holding()
+        await to_thread.run_sync(next, dependency)
+        own = await to_thread.run_sync(try_lock)
+        other = await asyncio.create_task(to_thread.run_sync(try_lock))
+        await to_thread.run_sync(next, dependency, None)
+        return own, other
 
     assert asyncio.run(request()) == (True, False)
     assert not lock.locked()
@@ -82,7 +85,7 @@ def test_a_job_whose_task_has_stopped_waiting_keeps_its_lock_to_itself(is_in_blo
     async def request():
         timeout = asyncio.create_task(cancel_when_acquired(asyncio.current_task()))
         with pytest.raises(asyncio.CancelledError):
-            await to_thread.run_sync(slow_job)
+            await to_thread.run_sync(slow_job, abandon_on_cancel=True)
         await timeout
         retry = await to_thread.run_sync(try_lock)
         may_go_on.set()
@@ -111,7 +114,7 @@ def test_a_cancelled_request_releases_the_lock_of_its_dependency():
         await to_thread.run_sync(next, dependency)
         asyncio.get_running_loop().call_later(0.2, asyncio.current_task().cancel)
         with pytest.raises(asyncio.CancelledError):
-            await to_thread.run_sync(endpoint)
+            await to_thread.run_sync(endpoint, abandon_on_cancel=True)
         await to_thread.run_sync(next, dependency, None)
         may_go_on.set()
 
