@@ -9,6 +9,7 @@
 - ``object_refs``: the ``ObjectRef``s that ``.remote()`` returns. ``gateway_refs``: refs backed by a gateway's task.
 - ``several_refs``: the refs of a call with ``num_returns``. ``awaited_refs``: refs that detect a cancelled await.
 - ``worker_refs``: what a worker needs to resolve a ref itself after ``.remote()`` has returned.
+- ``burst_probe``: decides when a worker stops waiting for each reply.
 - ``loop_budget``: decides whether ``.remote()`` may block an event loop to wait for its reply.
 - ``ref_arguments``: ``ObjectRef``s among the arguments of a call. ``stored_refs``: refs in the replicated state.
 - ``ref_values``: replaces such arguments by their values, for a caller that waits.

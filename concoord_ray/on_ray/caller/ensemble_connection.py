@@ -55,6 +55,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.errors.advice import advise
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
+from concoord_ray.on_ray.caller.burst_probe import BurstProbe
 from concoord_ray.on_ray.caller.job_logs import job_logs
 from concoord_ray.on_ray.caller.loop_budget import LoopBudget
 from concoord_ray.on_ray.caller.spawned_children import join_parents_cluster, pass_address_to_children
@@ -163,6 +164,7 @@ class EnsembleConnection:
         #: ``.remote()`` was simple, and no ref was pickled before it had a simple value.
         self.is_taskless: dict[str, bool] = {}
         self.exit_guard: ExitGuard | None = None  # The newest, if this is a worker that has had such a ref.
+        self.burst_probe = BurstProbe()
         self.loop_budget = LoopBudget()  # Decides whether ``.remote()`` may briefly block an event loop.
         #: The gateway that this process last used, and its actor handle. One assignment sets both, for other threads.
         self._gateway: tuple[Member | None, Any] = None, None

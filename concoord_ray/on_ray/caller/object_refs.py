@@ -228,7 +228,8 @@ def _start_with_cheapest_ref(
 
     - A driver's call that can neither park nor acquire gets a taskless ref at once, which its reply resolves later.
     - Any other call waits briefly. If a simple result arrives in time, a taskless ref is created with that value.
-    - A worker's call that can neither park nor acquire then gets a taskless ref too.
+    - A worker's call that can neither park nor acquire then gets a taskless ref too. In a quick series of such
+      calls, some skip the wait (``BurstProbe``).
     - Otherwise the call gets a gateway ref, which is the only kind that ``ray.cancel`` reaches.
     """
     client = connection.client
@@ -245,7 +246,11 @@ def _start_with_cheapest_ref(
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _ACQUIRES else _WAIT_FOR_REPLY_S
     if client.tracker.session_id is None:  # The first call also has to open a session.
         wait_s += _WAIT_FOR_SESSION_S
-    has_ended = client.run_briefly(call, wait_s)
+    if may_resolve_later and client.tracker.gateway.member is not None and connection.burst_probe.is_due():
+        client.begin(call)
+        has_ended = False
+    else:
+        has_ended = client.run_briefly(call, wait_s)
     if has_ended and _is_simple(call) and taskless_refs is not None:
         ref = taskless_refs.ready(_value_of(call))
         finished()
