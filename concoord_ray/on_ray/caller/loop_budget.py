@@ -1,10 +1,9 @@
 """Decide whether ``.remote()`` may block an event loop to wait for a reply.
 
 The alternative, an unresolved ref, also costs the loop time: to create it, and to share the GIL with the threads that
-resolve it. A gateway ref, which an acquire needs, costs several times as much as a taskless ref. Each method has a
-credit balance, and may wait while waiting is the cheaper option. So waiting stops by itself for a slow method, a
-contended lock, a slow disk or a distant leader, and is retried occasionally. A successful wait is free if the loop has
-no other task.
+resolve it. Each method has a credit balance, and may wait while waiting is the cheaper option. So waiting stops by
+itself for a slow method, a contended lock, a slow disk or a distant leader, and is retried occasionally. A successful
+wait is free if the loop has no other task.
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import sys
 import threading
 import time
@@ -192,7 +193,8 @@ def _start_on_loop(
     has_waited = call.entry is not None
     began_s = time.perf_counter()
     ref = _start(connection, call, finished, None)  # If the call was already sent, it is not sent twice.
-    budget.used_unresolved_ref(method, time.perf_counter() - began_s)
+    # A ``PendingRef`` is cheap to make, but its result takes longer than a wait. So it counts as the highest cost.
+    budget.used_unresolved_ref(method, math.inf if isinstance(ref, PendingRef) else time.perf_counter() - began_s)
     if has_waited and call.flags & _ACQUIRES and is_worker() and isinstance(ref, AwaitedRef):
         ref.follow_pending_cancellation()  # A ``ray.cancel`` during the wait found no gateway task to cancel.
     return ref
