@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -45,7 +46,7 @@ class EachKey:
         return method.options(**self.__options) if self.__options else method
 
     def __call(self, name: str, /, *args: Any, **kwargs: Any) -> KeyCalls:
-        args, kwargs = self.__resolve(args, kwargs)
+        args, kwargs = copy.deepcopy(self.__resolve(args, kwargs))  # The loop over the results may change them.
         keys = self.__family.keys() if self.__keys is None else self.__keys
         label = f"each().{name}() of {self.__family.name!r}"
         return KeyCalls(label, keys, lambda key: self.__method(key, name).aio(*args, **kwargs))

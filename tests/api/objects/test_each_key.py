@@ -107,6 +107,17 @@ def test_a_blocking_loop_works_on_an_event_loop_and_leaves_no_thread_even_if_it_
     assert (tenants["eu/a"].total(), tenants["eu/b"].total()) == (1, 1)
 
 
+def test_every_key_gets_the_arguments_as_they_were_at_the_call() -> None:
+    lists: Any = concoord.Map.options(name="lists").keyed()
+    counter = concoord.Counter.remote(7)
+    value = {"seen": [], "counter": counter, "function": lambda: 3}
+    for key, _, error in lists.each(range(20)).update({"value": value}):
+        assert error is None
+        value["seen"].append(key)
+    stored = [lists[key]["value"] for key in range(20)]
+    assert [(each["seen"], each["counter"].getvalue(), each["function"]()) for each in stored] == [([], 7, 3)] * 20
+
+
 def test_mistakes_are_named(tenants: Any) -> None:
     with pytest.raises(AttributeError, match="bil"):
         tenants.each().bil(1)
