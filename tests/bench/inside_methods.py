@@ -107,7 +107,7 @@ class Work:
 
 
 class Containers:
-    """What people write for an actor, in place of a ``Map`` and a ``Queue``."""
+    """A plain actor in place of a ``Map`` and a ``Queue``."""
 
     def __init__(self) -> None:
         self.items: dict[int, Any] = {}

@@ -1,4 +1,4 @@
-"""What the archive has once a script has left a running cluster."""
+"""The archive's contents once a script has left a running cluster."""
 
 from __future__ import annotations
 
