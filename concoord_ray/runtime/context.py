@@ -121,6 +121,8 @@ class CallContext:
         """
         self.stage = stage
         self.draws = None
+        if self in clock_readings:  # An earlier stage of a creation has not had the object's time zone yet.
+            clock_readings[self] = {}
         self.effects.on_user_code(self)
 
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
@@ -130,9 +132,11 @@ class CallContext:
         the variables of tasks. If others persisted across calls, a restored replica could diverge.
         """
         _current.append(self)
+        clock_readings[self] = {}
         try:
             return Context().run(code, *arguments)
         finally:
+            clock_readings.pop(self, None)
             _current.pop()
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
@@ -225,6 +229,8 @@ def key() -> str | int:
 
 #: The calls that are executing, the innermost last.
 _current: list[CallContext] = []
+#: For each call that is inside ``run``, where the clocks stand still: the values that it has read, by clock.
+clock_readings: dict[CallContext, dict[object, Any]] = {}
 
 
 def current() -> CallContext:

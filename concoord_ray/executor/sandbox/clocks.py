@@ -29,9 +29,28 @@ from concoord_ray.executor.sandbox.local_time import (
 from concoord_ray.executor.sandbox.sandbox_scope import only_for_calls
 from concoord_ray.interpreter.cpython.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.protocol.clocks import UPTIME_NS
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import CallContext, clock_readings
 
 _from_timestamp = vars(datetime)["fromtimestamp"]
+
+
+def _cached(read: Callable[[CallContext], Any]) -> Callable[..., Any]:
+    """Return the replacement for a clock. It calls ``read`` only once in each piece of user code."""
+
+    def clock(call: CallContext, _: Any = None) -> Any:
+        readings = clock_readings.get(call)
+        if readings is None:
+            return read(call)
+        if read not in readings:
+            readings[read] = read(call)
+        return readings[read]
+
+    return clock
+
+
+#: The wall time in whole microseconds, as ``datetime`` has it.
+_timestamp = _cached(lambda call: call.wall_ns // 1000 / 1e6)
+_local_now = _cached(lambda call: naive_time(zone_of(call), datetime, _timestamp(call)))
 
 
 def _local(call: CallContext, seconds: float | None) -> time.struct_time:
@@ -44,10 +63,10 @@ def _gmtime(call: CallContext, real: Any, seconds: float | None = None, /) -> An
 
 #: The replacements for the functions of ``time``.
 _TIME: dict[str, Callable[..., Any]] = {
-    "time": lambda call, _: call.wall_ns / 1e9,
-    "time_ns": lambda call, _: call.wall_ns,
-    **dict.fromkeys(("monotonic", "perf_counter"), lambda call, _: (call.monotonic_ns + UPTIME_NS) / 1e9),
-    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda call, _: call.monotonic_ns + UPTIME_NS),
+    "time": _cached(lambda call: call.wall_ns / 1e9),
+    "time_ns": _cached(lambda call: call.wall_ns),
+    **dict.fromkeys(("monotonic", "perf_counter"), _cached(lambda call: (call.monotonic_ns + UPTIME_NS) / 1e9)),
+    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), _cached(lambda call: call.monotonic_ns + UPTIME_NS)),
     "gmtime": _gmtime,
     "localtime": lambda call, _, seconds=None: _local(call, seconds),
     "ctime": lambda call, _, seconds=None: time.asctime(_local(call, seconds)),
@@ -62,7 +81,9 @@ def _fromtimestamp(call: CallContext, _: Any, cls: type[datetime], timestamp: fl
 
 
 def _now(call: CallContext, real: Any, cls: type[datetime], tz: tzinfo | None = None) -> Any:
-    return _fromtimestamp(call, real, cls, call.wall_ns // 1000 / 1e6, tz)
+    if cls is datetime and tz is None:
+        return _local_now(call).replace()  # A new object, as the real method returns.
+    return _fromtimestamp(call, real, cls, _timestamp(call), tz)
 
 
 def _astimezone(call: CallContext, real: Any, moment: datetime, tz: tzinfo | None = None) -> Any:
@@ -76,11 +97,11 @@ def _astimezone(call: CallContext, real: Any, moment: datetime, tz: tzinfo | Non
 #: The replacements for methods. After the real method they take the class or the instance.
 _METHODS: dict[tuple[type, str], Callable[..., Any]] = {
     (datetime, "now"): _now,
-    (datetime, "utcnow"): lambda call, _, cls: naive_time(UTC, cls, call.wall_ns // 1000 / 1e6),
+    (datetime, "utcnow"): lambda call, _, cls: naive_time(UTC, cls, _timestamp(call)),
     (datetime, "fromtimestamp"): _fromtimestamp,
     (datetime, "timestamp"): lambda call, real, moment: real(aware_time(zone_of(call), moment)),
     (datetime, "astimezone"): _astimezone,
-    (date, "today"): lambda call, _, cls: cls.fromtimestamp(call.wall_ns // 1000 / 1e6),
+    (date, "today"): lambda call, _, cls: cls.fromtimestamp(_timestamp(call)),
     (date, "fromtimestamp"): lambda call, _, cls, timestamp: cls(*localtime(zone_of(call), timestamp)[:3]),
 }
 _REAL = {(cls, name): vars(cls)[name] for cls, name in _METHODS}
@@ -110,8 +131,14 @@ class _ReplacedMethod:
         self._choose = only_for_calls(replacement)
         self._name = real.__name__
         self._is_of_class = type(real) is ClassMethodDescriptorType
+        self._class = real.__objclass__
+        #: The usual lookup of a class method, as in ``datetime.now``.
+        self._of_class = self._bind(None, self._class) if self._is_of_class else None
 
     def __get__(self, instance: Any, cls: type) -> _BoundReplacement:
+        return (cls is self._class and self._of_class) or self._bind(instance, cls)
+
+    def _bind(self, instance: Any, cls: type) -> _BoundReplacement:
         target = cls if self._is_of_class else instance
         if target is None:  # An unbound method, as in ``datetime.timestamp(moment)``.
             method = _BoundReplacement(self._choose, self._real)

@@ -100,6 +100,27 @@ def test_all_code_of_an_object_has_its_creators_zone(set_zone: SetZone, zone: st
         assert (hours_ahead(), time.tzname) == (9, ("JST", "JST"))
 
 
+class Stamped:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return datetime.now, ()
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_a_clock_that_is_read_while_the_class_loads_leaves_the_constructor_its_zone(set_zone: SetZone) -> None:
+    @concoord.replicated(determinism="ignore")
+    class Shift:
+        loaded_at = Stamped()
+
+        def __init__(self) -> None:
+            self.hours = hours_ahead()
+
+        def get(self) -> float:
+            return self.hours
+
+    set_zone("Asia/Tokyo")
+    assert Shift.remote().get() == 9
+
+
 @pytest.mark.usefixtures("concoord_local")
 def test_objects_of_different_zones_share_an_ensemble(set_zone: SetZone) -> None:
     set_zone("UTC")
