@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
 from concoord_ray.client.family_calls import KeyCalls
 from concoord_ray.inputs.quoting import quoted
+from concoord_ray.on_ray.caller.methods import EncodedArguments
 from concoord_ray.protocol.commands import MethodFlag
 
 _NOT_FOR_EACH = MethodFlag.ACQUIRES | MethodFlag.RELEASES | MethodFlag.IN_CALLER | MethodFlag.AWAITS_LOSS
@@ -46,7 +46,7 @@ class EachKey:
         return method.options(**self.__options) if self.__options else method
 
     def __call(self, name: str, /, *args: Any, **kwargs: Any) -> KeyCalls:
-        args, kwargs = copy.deepcopy(self.__resolve(args, kwargs))  # The loop over the results may change them.
+        arguments = EncodedArguments(self.__method(0, name), *self.__resolve(args, kwargs))
         keys = self.__family.keys() if self.__keys is None else self.__keys
         label = f"each().{name}() of {self.__family.name!r}"
-        return KeyCalls(label, keys, lambda key: self.__method(key, name).aio(*args, **kwargs))
+        return KeyCalls(label, keys, lambda key: arguments.aio(self.__method(key, name)))

@@ -591,6 +591,51 @@ class _ReturningArguments(Method[..., Any]):
         return replace(super()._command(*args, **kwargs), returns_arguments=True)
 
 
+class EncodedArguments:
+    """The arguments of one method for many keys of a family. They are encoded once, so later changes do not count."""
+
+    def __init__(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """``method`` is that of any key. The ObjectRefs among the arguments must be resolved."""
+        info = method._handle.concoord_info()
+        self.wait_s = method._wait_s(args, kwargs) if method._flags & PARKS else None
+        if method._builtin:
+            args, kwargs = with_seconds(method._builtin, method._name, args, kwargs)
+        #: The handles and nested refs in the arguments.
+        self.used: list[Any] = []
+        self.encoded = sent_arguments(method._flags, method._stored, args, kwargs, self.used)
+        self.key = None if method._key is None else call_key(method._key, info, method._name, args, kwargs)
+        self.addition = addition_in(info, method._name, kwargs)
+
+    def aio(self, method: Method[..., Any]) -> Coroutine[Any, Any, Any]:
+        """Call one key's method with these arguments."""
+        sender = _TakingEncoded(method._handle, method._name, method._flags, method._timeout_s)
+        sender._is_readonly = method._is_readonly  # A read with an idempotency key goes through the log.
+        return sender.aio(self)
+
+
+class _TakingEncoded(Method[..., Any]):
+    """A method whose only argument is an ``EncodedArguments``."""
+
+    __slots__ = ()
+
+    @override
+    def _wait_s(self, args: tuple[EncodedArguments, ...], kwargs: dict[str, Any]) -> float | None:
+        return args[0].wait_s
+
+    @override
+    def _command(
+        self,
+        client: Client,
+        args: tuple[EncodedArguments, ...],
+        kwargs: dict[str, Any],
+        used: list[Any] | None = None,
+        owner: str | None = None,
+    ) -> Call:
+        (arguments,) = args
+        command = super()._command(client, (), {}, arguments.used, owner)
+        return replace(command, args=arguments.encoded, key=arguments.key, addition=arguments.addition)
+
+
 def _class_of_method(name: str, flags: int) -> type[Method[Any, Any]]:
     if flags >= FURTHER_REF:
         return _WithSeveralRefs

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -116,6 +117,24 @@ def test_every_key_gets_the_arguments_as_they_were_at_the_call() -> None:
         value["seen"].append(key)
     stored = [lists[key]["value"] for key in range(20)]
     assert [(each["seen"], each["counter"].getvalue(), each["function"]()) for each in stored] == [([], 7, 3)] * 20
+
+
+class Declined(Exception):
+    def __init__(self, card: str, reason: str) -> None:
+        super().__init__(f"{card}: {reason}")
+
+
+class Shallow(list[int]):
+    def __deepcopy__(self, _: object) -> Shallow:
+        return Shallow()
+
+
+@pytest.mark.parametrize("value", [math, Declined("visa", "expired"), Shallow([1])], ids=["module", "error", "copier"])
+def test_every_key_gets_what_a_direct_call_would_send(value: Any) -> None:
+    maps: Any = concoord.Map.options(name="maps").keyed()
+    maps["direct"].set("value", [value])
+    assert [error for *_, error in maps.each(["a", "b"]).set("value", [value])] == [None, None]
+    assert [repr(maps[key]["value"]) for key in ("a", "b")] == [repr(maps["direct"]["value"])] * 2
 
 
 def test_mistakes_are_named(tenants: Any) -> None:
