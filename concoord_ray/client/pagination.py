@@ -33,8 +33,18 @@ def list_all(read: Callable[[ListObjects], Any], command: ListObjects | None) ->
         yield from objects
 
 
-def _decode_page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, str]], ListObjects | None]:
-    """Return the objects of a page, and the command for the next page, if there is one."""
+def count_keys(read: Callable[[ListObjects], Any], family: int) -> int:
+    """Return the number of a family's keys in one ensemble."""
+    count = 0
+    command: ListObjects | None = ListObjects(family=family, counts=True)
+    while command is not None:
+        page, command = _decode_page(command, read(command))
+        count += page if isinstance(page, int) else len(page)
+    return count
+
+
+def _decode_page(command: ListObjects, result: bytes) -> tuple[Any, ListObjects | None]:
+    """Return the objects of a page, or their number, and the command for the next page, if there is one."""
     objects, after, below = decode_plain(result)
     return objects, replace(command, after=after, below=below) if after else None
 

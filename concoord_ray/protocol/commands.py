@@ -560,6 +560,8 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     containing: str = ""
     #: Whether to collapse keys into their family. The page then lists only the keys that ``containing`` singles out.
     folds_keys: bool = False
+    #: Whether to return the number of ``family``'s keys instead of their list. An older ensemble returns the list.
+    counts: bool = False
 
 
 class Flush(_Command, frozen=True, array_like=True, tag=47):

@@ -66,6 +66,7 @@ ADDITIONS: dict[str, Addition] = {
     "Create.sandboxing": Addition("1.0.0rc5", ""),
     "Upgrade.time_zone": Addition("1.0.0rc5", "upgrade(local_time_zone=True)"),
     "Upgrade.is_lenient": Addition("1.0.0rc5", ""),
+    "ListObjects.counts": Addition("1.0.0rc5", ""),
 }
 
 

@@ -138,7 +138,7 @@ class Family(Protocol[T_co]):
         ...
 
     def __len__(self) -> int:
-        """Return the number of keys that have an object. This reads all pages of ``keys()``."""
+        """Return the number of keys that have an object. The time grows with the ensemble's objects."""
         ...
 
     def each(

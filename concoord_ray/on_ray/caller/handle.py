@@ -351,7 +351,18 @@ class _FamilyHandle(Handle[Any]):
         return Method(self, CONFIGURE, int(MethodFlag.AUDITED))
 
     def __len__(self) -> int:
-        return sum(1 for _ in self.keys())
+        from concoord_ray.client.pagination import count_keys  # noqa: PLC0415
+        from concoord_ray.client.sharded_families import ShardsReached  # noqa: PLC0415
+
+        shards = self.concoord_shards()
+        progress = ShardsReached(f"len() of {self.name!r}", shards)
+        count = 0
+        for name, shard in shards.items():
+            with progress.step(name):
+                read = functools.partial(shard.concoord_connection().client.call, readonly=True)
+                count += count_keys(read, shard._info.object_id)
+        progress.check()
+        return count
 
     def __bool__(self) -> bool:
         """Return True, like any handle. Otherwise ``if family:`` would list its keys."""

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from concoord_ray.client.pagination import list_all
+from concoord_ray.client.pagination import count_keys, list_all
 from concoord_ray.objects import Counter
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import (
@@ -16,6 +16,7 @@ from concoord_ray.protocol.commands import (
     decode_plain,
 )
 from concoord_ray.protocol.reports import ListedObject
+from tests.executor.state_machine.families.test_families import ask, family
 from tests.executor.state_machine.log import Client, Log, creation, result
 
 
@@ -67,3 +68,20 @@ def test_a_listing_can_be_limited_to_a_text_in_the_name_or_class(log: Log, clien
         return [object_id for object_id, _ in listed]
 
     assert (ids_with("hiT"), ids_with("counter"), ids_with("none")) == ([1], [1, 2, 3], [])
+
+
+@pytest.mark.parametrize("page_ids", [1, 3, 7, 100])
+@pytest.mark.parametrize("counts", [True, False], ids=["counted", "listed by an older ensemble"])
+def test_the_keys_of_a_family_are_counted_in_pages(
+    log: Log, client: Client, monkeypatch: pytest.MonkeyPatch, page_ids: int, counts: bool
+) -> None:
+    monkeypatch.setattr("concoord_ray.executor.state_machine.inspection.object_listings._COUNTED_IDS", page_ids)
+    families = [family(client, Counter, name=name) for name in ("few", "many", "none")]
+    for key in range(9):
+        ask(client, families[key % 3 > 0], key, "increment")
+        client.ask(Delete(client.create(Counter)))
+
+    def read_page(command: ListObjects) -> Any:
+        return result(log.look(msgspec.structs.replace(command, counts=counts)))
+
+    assert [count_keys(read_page, each) for each in families] == [3, 6, 0]
