@@ -55,7 +55,7 @@ examples:
 	$(LOOPBACK) HOME=$(abspath $(VENV))/examples $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
 
 # In an environment of their own too. It runs tests/libraries and the other files that name a library, and allows no skips.
-LIBRARIES := torch==2.13.0 --requirement tests/libraries/requirements.txt
+LIBRARIES := torch==2.16.0 --requirement tests/libraries/requirements.txt
 libraries:
 	$(PYTHON) -m venv $(VENV)/libraries
 	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)
