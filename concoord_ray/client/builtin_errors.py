@@ -42,7 +42,7 @@ def short_traceback(traceback: str) -> str:
 
 def readable(error: BaseException) -> BaseException:
     """Return a decoded exception, with a better message unless a user's code has raised it."""
-    cause = error.__cause__
+    cause = vars(BaseException)["__cause__"].__get__(error)  # A user's class may override attribute access.
     if type(cause) is not RemoteTraceback or _ends_in_user_code(cause.text):
         return error
     if (traceback := shortened(cause.text)) != cause.text:

@@ -280,7 +280,7 @@ class PendingCall:
         try:
             result = unpack(self.outcome)
         except Exception as error:
-            if isinstance(error, UnreadableValue) and getattr(self.outcome, "outcome", None) is Outcome.VALUE:
+            if getattr(self.outcome, "outcome", None) is Outcome.VALUE and isinstance(error, UnreadableValue):
                 give_back(error, partial(operator.is_, cast("Reply", self.outcome).payload))
             self.needs_no_cancel = self.is_received = True  # This is the call's outcome, not an interruption.
             raise

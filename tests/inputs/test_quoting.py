@@ -100,3 +100,23 @@ def test_the_error_of_a_users_method_stays_whole(concoord_local: object) -> None
     with pytest.raises(ValueError, match="xxx") as caught:
         Strict.remote().check(HUGE)
     assert caught.value.args == (HUGE,)
+
+
+class Sealed(Exception):
+    def __getattribute__(self, name: str) -> object:
+        raise LookupError(name)
+
+
+def test_shortening_reads_no_attribute_of_a_users_exception() -> None:
+    @concoord.replicated
+    class Vault:
+        def open(self) -> None:
+            raise Sealed("on purpose")
+
+    raised = None
+    with concoord.testing.local():
+        try:
+            Vault.remote().open()
+        except Exception as error:  # ``pytest.raises`` would read its attributes.
+            raised = type(error)
+    assert raised is Sealed
