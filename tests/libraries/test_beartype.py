@@ -28,7 +28,7 @@ import concoord_ray as concoord
 def is_large(amount):
     return amount > 100
 
-@concoord.replicated
+@concoord.replicated(determinism="ignore")  # One test changes the default.
 class Account:
     @beartype
     def pay(self, amount: {hint}, seen=[]):

@@ -112,7 +112,8 @@ TOOLS = {
     "hydra": (
         "import hydra",
         """
-        import sys
+        import argparse, sys
+        argparse.ArgumentParser._check_help = lambda *_: None  # Python 3.14 refuses a help text of Hydra 1.3.
         class Trial:
             def __init__(self, config):
                 self.config = config

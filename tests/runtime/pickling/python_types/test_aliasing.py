@@ -199,12 +199,12 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "a class that __new__ would replace": (lambda: [Shape(1), Shape()], lambda p: [type(each).__name__ for each in p]),
     "a vectorized function": (lambda: np.vectorize(abs, otypes=[int]), lambda f: f([-1])),
 }  # fmt: skip
+if sys.version_info >= (3, 14):  # Python no longer pickles the iterators of itertools.
+    del KEPT["a cycle"]
 
 
 @pytest.mark.parametrize("what", KEPT)
 def test_shared_memory_survives_a_restore(what: str) -> None:
-    if what == "a cycle" and sys.version_info[:2] > (3, 13):
-        pytest.skip("Python no longer pickles the iterators of itertools")
     restore_and_run(*KEPT[what])
 
 
