@@ -94,7 +94,7 @@ def test_commands_find_inspect_and_free_a_stuck_lock_and_print_json(
     assert ray.get(worker.release.remote(lock)) == "GrantLost"
     for arguments, said in (
         (["kill-session", session], "There is no session"),
-        (["inspect", "x"], "No object is called 'x'"),
+        (["inspect", "never created"], "No object is called 'never created'"),
     ):
         failed = command(cluster, *arguments)
         assert (failed.returncode, failed.stdout, said in failed.stderr) == (2, "", True), failed

@@ -132,13 +132,17 @@ def test_a_queue_has_its_figures_and_a_chart_and_a_map_its_progress(browser: Bro
     jobs = concoord.WorkQueue.options(name="page jobs").remote()
     jobs.put_many(range(5))
     jobs.reject(jobs.receive())
+    for number in range(12):  # A finished map ranks last, so these hide its tile.
+        concoord.Event.options(name=f"page filler {number}").remote()
     concoord.durable_map(abs, [-1, -2], name="page map")
     browser.open(url)
     shown = until(lambda: "peak 4" in tile_of("page jobs") and tile_of("page jobs"))
     assert "4 ready" in shown
     assert "1 dead letters" in shown
     assert browser.texts(".tile svg polyline")
-    assert tile_of("page map").endswith("2 done 100% of 2 items finished")
+    assert not tile_of("page map")
+    browser.click(".bar:has(+ .tiles) button")
+    assert until(lambda: tile_of("page map")).endswith("2 done 100% of 2 items finished")
 
 
 def test_a_call_without_a_caller_is_shown_with_the_command_that_cancels_it(browser: Browser, url: str) -> None:
