@@ -234,8 +234,20 @@ def meter_and_crash(settings: dict[str, Any], rate: Path) -> datetime:
     meter.add()
     if "archive" in settings:
         concoord.flush()
+    if "storage" in settings:
+        _await_decided_log(Path(settings["storage"]))
     _kill_members("default")
     return at
+
+
+def _await_decided_log(storage: Path) -> None:
+    """Wait until a replica's disk has the calls so far. ``recover`` reads those files, which lag by some seconds."""
+    from concoord_ray.storage.disk.decided_log_files import read_saved  # Release 0.9.0 imports this module too.
+
+    slot = max(replica.applied_slot or 0 for replica in concoord.status().replicas)
+    until(
+        lambda: any((saved := read_saved(each)) and saved.next_slot >= slot for each in storage.glob("*/*/replica-*"))
+    )
 
 
 def read_meter() -> int:

@@ -99,7 +99,7 @@ def test_an_object_moves_to_an_ensemble_of_its_own(
     concoord.backup(backup, ensemble=NAME)
     concoord.restore("n", source=backup, ensemble="another")
     assert count("another") == 2
-    assert "lose its present data" in error_of(concoord.restore, "n", source=backup, ensemble="another")
+    assert "overwrite its present data" in error_of(concoord.restore, "n", source=backup, ensemble="another")
     assert concoord.restore("n", source=backup, ensemble="another", to="copy").getvalue() == 1
     concoord.shutdown(NAME)
     concoord.recover(NAME, source=backup, **SMALL)
@@ -111,7 +111,7 @@ def test_a_restart_makes_room_for_the_result_of_a_task(own_ensemble: MakeEnsembl
     runner = Runner.options(ensemble=NAME).remote()
     with pytest.raises(concoord.OutcomeUnknown, match="did not catch the ResultTooLarge") as raised:
         runner.call(zeros, 1 << 20)
-    assert re.search(r"it is lost.*raise max_frame_bytes", str(raised.value.__cause__))
+    assert re.search(r"too large to await.*raise max_frame_bytes", str(raised.value.__cause__))
     concoord.restart(NAME, max_frame_bytes=4 << 20)
     assert len(runner.call(zeros, 1 << 20)) == 1 << 20
 
