@@ -20,7 +20,7 @@ import tempfile
 from pathlib import Path
 
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE
-from tests.support.moved_names import follow_moves, follow_renames, identifiers, infer_renames
+from tests.support.moved_names import follow_moves, follow_renames, former_definitions, identifiers, infer_renames
 from tests.support.releases import COMMITS, ROOT
 
 _TESTS_OF_THE_MANUAL = ["tests/package/test_documents.py", "tests/package/test_tutorial_page.py"]
@@ -46,9 +46,11 @@ def _adapt_tests(folder: Path, commit: str) -> None:
     in_manual = " ".join(re.findall(r"```.*?```|`.*?`", " ".join(_texts(folder / "docs", "*.md")), re.DOTALL))
     diff = _git("diff", "-M", "-U0", "--word-diff=porcelain", "--word-diff-regex=[[:alnum:]_]+|.", commit, "--", "*.py")
     renames = infer_renames(diff.decode(), old - new - set(re.findall(r"\w+", in_manual)))
+    former = former_definitions(folder, renames)
     for path in Path(folder, "tests").rglob("*.py"):
         with contextlib.suppress(SyntaxError):  # Such a module is for a newer Python, and is not imported.
-            path.write_text(follow_moves(follow_renames(path.read_text(encoding="utf-8"), renames)), encoding="utf-8")
+            source = follow_renames(path.read_text(encoding="utf-8"), renames)
+            path.write_text(follow_moves(source, former), encoding="utf-8")
 
 
 def main() -> int:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from concoord_ray.paxos.messages import Member
-from tests.support.moved_names import follow_moves, follow_renames, infer_renames
+from concoord_ray.runtime.packages.pinned import pinned
+from tests.support.moved_names import follow_moves, follow_renames, former_definitions, infer_renames
 
 OLD_TEST = """\
 from concoord_ray.paxos.former_module import (
@@ -19,7 +21,7 @@ class Derived(NoSuchName): ...
 
 
 def test_a_moved_name_is_found_and_a_missing_name_skips_only_its_users() -> None:
-    source = follow_moves(OLD_TEST)
+    source = follow_moves(OLD_TEST, {})
     assert source.splitlines()[4] == OLD_TEST.splitlines()[4]
     names: dict[str, Any] = {}
     exec(source, names)
@@ -29,9 +31,18 @@ def test_a_moved_name_is_found_and_a_missing_name_skips_only_its_users() -> None
             use()
 
 
+def test_a_name_with_two_homes_has_moved_with_its_neighbours(tmp_path: Path) -> None:
+    (tmp_path / "concoord_ray").mkdir()
+    (tmp_path / "concoord_ray" / "former_module.py").write_text("pinned = set()\ndef pin(): ...\n")
+    names: dict[str, Any] = {}
+    former = former_definitions(tmp_path, {"former_module": "renamed"})
+    exec(follow_moves("from concoord_ray.renamed import pinned\n", former), names)
+    assert names["pinned"] is pinned  # And not the module of that name.
+
+
 def test_a_missing_public_name_stays_an_error() -> None:
     source = "from concoord_ray import NoSuchName\n"
-    assert follow_moves(source) == source
+    assert follow_moves(source, {}) == source
 
 
 def test_a_vanished_name_is_replaced_by_its_usual_successor_in_code_alone() -> None:

@@ -7,7 +7,7 @@ import functools
 import io
 import re
 import tokenize
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
@@ -48,26 +48,40 @@ def _names_in(source: str) -> list[tokenize.TokenInfo]:
     return [token for token in tokenize.generate_tokens(io.StringIO(source).readline) if token.type == tokenize.NAME]
 
 
-def follow_moves(source: str) -> str:
-    """Return a module's source with its imports of private names redirected. Its lines keep their numbers."""
+def former_definitions(root: Path, renames: Mapping[str, str]) -> dict[str, set[str]]:
+    """Return the top-level names of each module of an earlier release, as ``follow_renames`` spells them."""
+    return {
+        follow_renames(module, renames): {renames.get(name, name) for name in names}
+        for module, names in _definitions(root).items()
+    }
+
+
+def follow_moves(source: str, former: Mapping[str, set[str]]) -> str:
+    """Return a module's source with its imports of private names redirected. Its lines keep their numbers.
+
+    ``former`` is the result of ``former_definitions``.
+    """
     lines = io.StringIO(source).readlines()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom) and (module := node.module or "").startswith(f"{_PACKAGE}."):
             if all(_exists(module, alias.name) for alias in node.names):
                 continue
             first, last = node.lineno - 1, node.end_lineno or node.lineno
-            statements = "; ".join(_binding(module, alias.name, alias.asname or alias.name) for alias in node.names)
+            statements = "; ".join(_binding(module, alias, former.get(module, set())) for alias in node.names)
             lines[first:last] = [f"{' ' * node.col_offset}{statements}\n"] + ["\n"] * (last - first - 1)
     return "".join(lines)
 
 
-def _binding(module: str, name: str, bound: str) -> str:
-    """Return a statement that binds what ``module`` had as ``name``."""
-    homes = [module] if _exists(module, name) else _homes().get(name, [])
+def _binding(module: str, alias: ast.alias, neighbours: set[str]) -> str:
+    """Return a statement that binds what ``module`` had as ``alias.name``."""
+    name, bound = alias.name, alias.asname or alias.name
+    today = _definitions(ROOT)
+    homes = [module] if _exists(module, name) else [home for home, names in today.items() if name in names]
     if not homes:
         return f"{bound} = " + _GONE.format(name=name, reason=f"the private name {module}.{name} is gone")
+    # Of several homes, take the one with most of the name's former neighbours, and then the most similar path.
     words = set(re.split("[._]", module))
-    home = max(homes, key=lambda other: len(words & set(re.split("[._]", other))))  # The most similar, of several.
+    home = max(homes, key=lambda other: (len(neighbours & today[other]), len(words & set(re.split("[._]", other)))))
     return f"from {home} import {name} as {bound}"
 
 
@@ -80,16 +94,15 @@ def _exists(module: str, name: str) -> bool:
 
 
 @functools.cache
-def _homes() -> dict[str, list[str]]:
-    """Return, for each top-level name and each module's name, the modules or packages that define it."""
-    homes: dict[str, list[str]] = {}
-    for path in sorted(Path(ROOT, _PACKAGE).rglob("*.py")):
-        parts = path.relative_to(ROOT).with_suffix("").parts
-        module = ".".join(parts).removesuffix(".__init__")
+def _definitions(root: Path) -> dict[str, set[str]]:
+    """Return the top-level names that each module defines. Those of a package include its modules."""
+    definitions: defaultdict[str, set[str]] = defaultdict(set)
+    for path in sorted(Path(root, _PACKAGE).rglob("*.py")):
+        module = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
         package, _, name = module.rpartition(".")
-        homes.setdefault(name, []).append(package)
+        definitions[package].add(name)
         for node in ast.parse(path.read_bytes()).body:
             targets = getattr(node, "targets", [getattr(node, "target", node)])
-            for defined in filter(None, (getattr(each, "id", getattr(each, "name", "")) for each in targets)):
-                homes.setdefault(defined, []).append(module)
-    return homes
+            definitions[module].update(getattr(each, "id", getattr(each, "name", "")) for each in targets)
+        definitions[module].discard("")
+    return dict(definitions)
