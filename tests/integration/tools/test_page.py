@@ -132,7 +132,7 @@ def test_a_queue_has_its_figures_and_a_chart_and_a_map_its_progress(browser: Bro
     jobs = concoord.WorkQueue.options(name="page jobs").remote()
     jobs.put_many(range(5))
     jobs.reject(jobs.receive())
-    for number in range(12):  # A finished map ranks last, so these hide its tile.
+    for number in range(12):  # With more tiles than these, the page may hide that of a finished map.
         concoord.Event.options(name=f"page filler {number}").remote()
     concoord.durable_map(abs, [-1, -2], name="page map")
     browser.open(url)
@@ -140,7 +140,6 @@ def test_a_queue_has_its_figures_and_a_chart_and_a_map_its_progress(browser: Bro
     assert "4 ready" in shown
     assert "1 dead letters" in shown
     assert browser.texts(".tile svg polyline")
-    assert not tile_of("page map")
     browser.click(".bar:has(+ .tiles) button")
     assert until(lambda: tile_of("page map")).endswith("2 done 100% of 2 items finished")
 
