@@ -53,9 +53,9 @@ def test_the_demo_needs_none_of_the_facilities_of_linux(tmp_path: Path, monkeypa
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "support" / "without_linux"), prepend=os.pathsep)
     monkeypatch.setenv("REFUSED_MODULES", str(tmp_path))
     check_demo()
-    # The imitation has reached a caller, a member and an executor.
+    # The imitation has reached the watching of processes, a member and an executor.
     refused = {path.name.removeprefix("concoord_ray.") for path in tmp_path.iterdir()}
-    assert refused >= {"client.process_watching", "storage.disk.temp_storage", "executor.process"}
+    assert refused >= {"interpreter.process_stat", "storage.disk.temp_storage", "executor.process"}
 
 
 def check_demo() -> None:
