@@ -22,6 +22,7 @@ from typing import Any
 
 import ray
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 import concoord_ray as concoord
 
@@ -46,14 +47,17 @@ def main(versions: list[str]) -> int:
 
 
 def oldest(package: str = "ray") -> str:
-    """Return the lower bound of our requirement on a package."""
-    (bound,) = (each.version for each in _requirement(package).specifier if each.operator == ">=")
-    return bound
+    """Return the lower bound of our requirement on a package, under this Python."""
+    return max((each.version for each in _requirement(package).specifier if each.operator == ">="), key=Version)
 
 
 def _requirement(package: str) -> Requirement:
-    requirements = map(Requirement, metadata.requires("concoord_ray") or ())
-    return next(each for each in requirements if each.name == package and each.marker is None)
+    """Combine our requirements on a package that apply to this Python."""
+    combined = Requirement(package)
+    for each in map(Requirement, metadata.requires("concoord_ray") or ()):
+        if each.name == package and (each.marker is None or each.marker.evaluate({"extra": ""})):
+            combined.specifier &= each.specifier
+    return combined
 
 
 def _try_cloudpickles() -> int:

@@ -24,7 +24,7 @@ jobs:
         job:
           [3.12-programs, 3.13-faults, 3.11-deploy, 3.14-searches,
            3.11-noray, 3.10-noray, 3.12-noray, 3.13-noray, 3.12.2-noray, 3.13.0-noray,
-           3.14-examples, 3.14-libraries, 3.10-exits, 3.12.2-exits, 3.14-exits, 3.14-versions, 3.14-service]
+           3.14-examples, 3.14-libraries, 3.10-exits, 3.12.2-exits, 3.14-exits, 3.11-versions, 3.14-service]
     steps:
       - uses: actions/checkout@v5
         with:
