@@ -89,7 +89,8 @@ class Scripts:
 
 
 @pytest.fixture
-def drivers() -> Iterator[Drivers]:
+def drivers(monkeypatch: pytest.MonkeyPatch) -> Iterator[Drivers]:
+    monkeypatch.setenv("RAY_AUTH_MODE", "token")  # Ray 2.60's `ray start` demands it, but `ray.init(address)` does not.
     with Drivers("") as started:
         yield started
 
