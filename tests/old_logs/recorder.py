@@ -6,6 +6,7 @@ or (slot, value, fault records).
 
 import os
 import pickle
+import time
 
 import msgspec
 import pytest
@@ -14,12 +15,14 @@ from concoord_ray.executor.state_machine.state_machine import StateMachine
 
 MAX_STEPS = 400
 MAX_BYTES = 1 << 20
+MAX_TIMEOUTS_IN_A_ROW = 10
 
 _encode = msgspec.msgpack.encode
 _init, _apply_batch, _restore = StateMachine.__init__, StateMachine.apply_batch, StateMachine.restore
 _logs = {}
 #: The machines that a test's timeout has stopped within a slot. Their later slots would follow a gap.
 _interrupted = set()
+_timed_out = []
 
 
 def init(machine, ensemble, config=None, **options):
@@ -58,3 +61,16 @@ def recorded(request):
     if log is not None and len(log[-1]) > 2 and len(data := pickle.dumps((request.node.nodeid, *log))) <= MAX_BYTES:
         with open(os.environ["RECORDED_LOGS"], "ab") as file:
             file.write(data)
+
+
+@pytest.fixture(autouse=True)
+def replaced_if_stuck(request):
+    """End a process whose tests all time out, as after a timeout within an import. xdist goes on in a new one."""
+    if len(_timed_out) == MAX_TIMEOUTS_IN_A_ROW:
+        os._exit(1)
+    start = time.monotonic()
+    yield
+    if time.monotonic() - start >= request.config.getoption("timeout"):
+        _timed_out.append(request.node.nodeid)
+    else:
+        _timed_out.clear()
