@@ -22,12 +22,20 @@ def is_exit_error(error: RuntimeError) -> bool:
 class ThreadPool(ThreadPoolExecutor):
     """Runs work on its threads, and on the submitting thread once the interpreter is exiting."""
 
+    _is_closed = False
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
+        """Refuse further work, also while the interpreter exits."""
+        self._is_closed = True
+        super().shutdown(wait, cancel_futures=cancel_futures)
+
     def submit(self, function: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Future[_Result]:
         """Start a call, and return its future. If the interpreter is exiting, run the call on this thread instead."""
         try:
             return super().submit(function, *args, **kwargs)
         except RuntimeError as error:
-            if not is_exit_error(error):
+            # At exit, a pool's threads shut it down themselves, and its error then does not name the interpreter.
+            if self._is_closed or "shutdown" not in str(error):
                 raise
         future: Future[_Result] = Future()
         try:

@@ -19,6 +19,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.handover import driver_exit
 from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER
 from concoord_ray.storage.archive.chain import Chain
@@ -529,7 +530,44 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     assert (parts.stop.called, parts.archive_requests.release.called, "a fault" in caplog.text) == (True, True, True)
 
 
-def test_a_pool_works_while_the_interpreter_exits() -> None:
+@pytest.mark.parametrize("pool", ["ThreadPool()", "used"])
+def test_a_pool_works_while_the_interpreter_exits(pool: str) -> None:
     source = "import atexit; from concoord_ray.interpreter.thread_pool import ThreadPool\n"
-    source += "atexit.register(lambda: print(*ThreadPool().map(abs, [-1])))"
+    source += "used = ThreadPool(); used.submit(int).result()\n"
+    source += f"atexit.register(lambda: print(*{pool}.map(abs, [-1])))"
     assert subprocess.check_output([sys.executable, "-c", source], text=True, timeout=PATIENCE_S) == "1\n"
+
+
+def test_a_pool_that_was_shut_down_refuses_work() -> None:
+    with ThreadPool() as pool:
+        assert pool.submit(int).result() == 0
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        pool.submit(int)
+
+
+#: Its thread goes on after the main thread has ended. The first outage has made the client's pool start a thread.
+OUTLIVING_THE_MAIN_THREAD = """
+import threading
+import ray
+import concoord_ray as concoord
+from tests.integration.members import await_all_alive, kill
+
+def count_after_an_outage():
+    status = await_all_alive("default")
+    for member in (*status.acceptors, *status.replicas, *status.registries):
+        kill(member)
+    print(counter.increment())
+
+ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+concoord.init(replicas=1, acceptors=1, registries=1, quorum_timeout_s=60.0)
+counter = concoord.Counter.remote()
+count_after_an_outage()
+threading.Thread(target=lambda: threading.main_thread().join() or count_after_an_outage()).start()
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+def test_a_thread_finds_restarted_members_after_the_main_thread_has_ended(drivers: Drivers) -> None:
+    driver = drivers.start(OUTLIVING_THE_MAIN_THREAD, connect=False)
+    assert driver.finish(3 * PATIENCE_S) == ["1", "2"], driver.stderr()
