@@ -13,6 +13,12 @@ START_S = 0.0003
 CALLS = 2000
 
 
+@pytest.fixture
+def run_coroutine() -> object:
+    """Before Python 3.12, ``wait_for`` adds a task, and no test's task would be alone."""
+    return asyncio.run
+
+
 async def waits_s(budget: LoopBudget, reply_s: float, *, has_result: bool = True) -> list[float]:
     """Make calls beside another task, and return their waits."""
     return await asyncio.ensure_future(lone_waits_s(budget, reply_s, has_result=has_result))
