@@ -11,6 +11,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.api.objects.versions import has_had_class
 from concoord_ray.on_ray.ray_private import remote_functions
+from concoord_ray.runtime.pickling.class_versions.code_fingerprints import fingerprints_of
 from concoord_ray.runtime.ray_objects import remote_code
 from concoord_ray.testing import LocalEnsemble
 from tests.api.objects.deploying import Release, release_fixture  # noqa: F401
@@ -75,6 +76,15 @@ names = pytest.mark.parametrize("name", ["till", None])
 
 def _fails(_: Any) -> None:
     raise AssertionError("migrate has run")
+
+
+def test_fingerprints_by_syntax_are_those_that_snapshots_store(release: Release) -> None:
+    shop = release(TILL)
+    assert [fingerprints_of(code)[-1].hex() for code in (shop.Sale, shop.fee.__wrapped__, shop.to_cents)] == [
+        "6cb1b8cdce7a468481481604936bda47" if sys.version_info < (3, 14) else "745dd27c56908815b965ad4ab7606057",
+        "d15b3e40869d83489fed9b35393d381e",
+        "6692a9b9d2f611052530874c9ad54f07",
+    ]
 
 
 @pytest.mark.parametrize("has_file", [True, False])
