@@ -20,7 +20,7 @@ import tempfile
 from pathlib import Path
 
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE
-from tests.support.moved_names import follow_moves, follow_renames, former_definitions, identifiers, infer_renames
+from tests.support.moved_names import follow_moves, follow_renames, former_definitions, infer_renames, vanished_names
 from tests.support.releases import COMMITS, ROOT
 
 _TESTS_OF_THE_MANUAL = ["tests/package/test_documents.py", "tests/package/test_tutorial_page.py"]
@@ -42,10 +42,11 @@ def _texts(folder: Path, pattern: str) -> list[str]:
 
 def _adapt_tests(folder: Path, commit: str) -> None:
     """Rewrite the private names in an unpacked release's tests. The names in its manual's code stay as they are."""
-    old, new = (identifiers(_texts(root / "concoord_ray", "*.py")) for root in (folder, ROOT))
+    vanished = vanished_names(*(_texts(root / "concoord_ray", "*.py") for root in (folder, ROOT)))
     in_manual = " ".join(re.findall(r"```.*?```|`.*?`", " ".join(_texts(folder / "docs", "*.md")), re.DOTALL))
     diff = _git("diff", "-M", "-U0", "--word-diff=porcelain", "--word-diff-regex=[[:alnum:]_]+|.", commit, "--", "*.py")
-    renames = infer_renames(diff.decode(), old - new - set(re.findall(r"\w+", in_manual)))
+    public = set(re.findall(r"\w+", in_manual))
+    renames = infer_renames(diff.decode(), {name for name in vanished if name.lstrip(".") not in public})
     former = former_definitions(folder, renames)
     for path in Path(folder, "tests").rglob("*.py"):
         with contextlib.suppress(SyntaxError):  # Such a module is for a newer Python, and is not imported.

@@ -9,7 +9,7 @@ import pytest
 
 from concoord_ray.paxos.messages import Member
 from concoord_ray.runtime.packages.pinned import pinned
-from tests.support.moved_names import follow_moves, follow_renames, former_definitions, infer_renames
+from tests.support.moved_names import follow_moves, follow_renames, former_definitions, infer_renames, vanished_names
 
 OLD_TEST = """\
 from concoord_ray.paxos.former_module import (
@@ -48,3 +48,9 @@ def test_a_missing_public_name_stays_an_error() -> None:
 def test_a_vanished_name_is_replaced_by_its_usual_successor_in_code_alone() -> None:
     renames = infer_renames("-old\n+odd\n~\n-old\n+new\n~\n-old\n+new\n~\n-kept\n+other\n", {"old"})
     assert follow_renames('old.old(kept, "old")  # old\n', renames) == 'new.new(kept, "old")  # old\n'
+
+
+def test_a_renamed_attribute_is_followed_although_a_variable_keeps_its_name() -> None:
+    vanished = vanished_names(["self.old = old = 1\n"], ["self.new = old = 1\n"])
+    renames = infer_renames("-old\n+new\n", vanished)
+    assert follow_renames("old = thing.old(old=old)\n", renames) == "old = thing.new(old=old)\n"

@@ -22,25 +22,32 @@ _GONE = (
 )
 
 
-def identifiers(sources: Iterable[str]) -> set[str]:
+def _identifiers(sources: Iterable[str]) -> set[str]:
     """Return the names in the code of these modules, without those in strings and comments."""
     return {token.string for source in sources for token in _names_in(source)}
+
+
+def vanished_names(old: Collection[str], new: Collection[str]) -> set[str]:
+    """Return the names that only the old modules have. An attribute is also listed as ``.name``."""
+    fields = set(re.findall(r"\bself\.(\w+)", " ".join(old))) - set(re.findall(r"\.(\w+)", " ".join(new)))
+    return _identifiers(old) - _identifiers(new) | {f".{name}" for name in fields}
 
 
 def infer_renames(word_diff: str, vanished: Collection[str]) -> dict[str, str]:
     """Return the word that has most often replaced each vanished name, in a ``git diff --word-diff=porcelain``."""
     pairs = Counter(re.findall(r"^-(\w+)\n\+(\w+)$", word_diff, re.MULTILINE))
-    return {old: new for (old, new), _ in reversed(pairs.most_common()) if old in vanished and new.isidentifier()}
+    successors = {old: new for (old, new), _ in reversed(pairs.most_common()) if new.isidentifier()}
+    return {name: successors[name.lstrip(".")] for name in vanished if name.lstrip(".") in successors}
 
 
 def follow_renames(source: str, renames: Mapping[str, str]) -> str:
     """Return a module's source with these identifiers replaced."""
     lines = io.StringIO(source).readlines()
     for token in reversed(_names_in(source)):
-        if token.string in renames:
-            row, column = token.start
-            line = lines[row - 1]
-            lines[row - 1] = line[:column] + renames[token.string] + line[token.end[1] :]
+        row, column = token.start
+        line = lines[row - 1]
+        if successor := renames.get(token.string) or renames.get(line[column - 1 : token.end[1]]):
+            lines[row - 1] = line[:column] + successor + line[token.end[1] :]
     return "".join(lines)
 
 
