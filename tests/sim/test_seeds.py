@@ -43,7 +43,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.FICKLE, WHOLE // 4),
         (Kind.KEYS, WHOLE // 4),
         (Kind.STALLS, WHOLE // 4),
-        (Kind.ARCHIVE, WHOLE // 2),
+        (Kind.ARCHIVE, WHOLE),  # A takeover can end a run after few calls.
         (Kind.CLOCKS, WHOLE // 4),
         (Kind.IDLE, WHOLE // 4),
         (Kind.RESTORES, WHOLE // 4),
