@@ -47,7 +47,7 @@ from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.client.sleep_and_wake import HOLD_CPU_S, PausingTimeout, Sleeper
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
-from concoord_ray.interpreter.thread_pool import ThreadPool
+from concoord_ray.interpreter.thread_pool import LoopPool
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Command, ObjectInfo, SetLease
@@ -153,7 +153,8 @@ class Client:
         #: Whether a thread is in ``_ask_ray``.
         self._is_asking = False
         self._loop = new_event_loop()
-        self._loop.set_default_executor(ThreadPool())
+        self._pool = LoopPool()
+        self._loop.set_default_executor(self._pool)
         self._coalescer = coalescer_of(self._loop)
         #: Other threads call the methods of this object through ``on_loop``.
         self.tracker = CallTracker(
@@ -596,6 +597,7 @@ class Client:
         """Run the loop on the client's thread until it is stopped. Then end every call, so that no caller hangs."""
         asyncio.set_event_loop(self._loop)
         in_background(self._run_callbacks)  # A thread for work that may block, or that runs user code.
+        in_background(self._pool.serve_at_exit)  # Closing the loop ends this thread.
         in_background(self._logs.handle_all)
         self._logs.begin()  # Divert this thread's log records to the thread of ``handle_all``.
         watch = self.tracker.messenger.fail_stop.watch  # If a watched task raises, all calls fail, and the loop stops.

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import pickle
 import queue
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -261,3 +264,49 @@ def test_the_error_for_an_unreadable_result_of_a_ref_says_so_too() -> None:
     on_its_way = pickle.dumps(Encoded(portable(Reply(1, 1, Outcome.VALUE, pickle.dumps(Stubborn(ValueError))))))
     with pytest.raises(ConcoordError, match="was executed"):
         pickle.loads(on_its_way)
+
+
+#: A lookup hangs, as on a GCS that is away, and the client must run a step meanwhile. Its threads end with it.
+LOOKING_UP_AT_EXIT = """
+import asyncio, atexit, sys, threading, time
+from concoord_ray.client.client_thread import Client
+from concoord_ray.paxos.messages import Role
+from tests.support.roles import NoDiscovery, boot
+
+def look_up(request):
+    return asyncio.run_coroutine_threadsafe(asyncio.to_thread(request), client._loop)
+
+def go_on():
+    is_asked, is_back, has_stepped = (threading.Event() for _ in range(3))
+    lookup = look_up(lambda: is_asked.set() or is_back.wait(60))
+    is_asked.wait(20)
+    client.on_loop(has_stepped.set)
+    print(has_stepped.wait(20))
+    is_back.set()
+    print(lookup.result(20), type(look_up(lambda: 1 / 0).exception(20)).__name__)
+    client.close(0.1)
+    until_s = time.monotonic() + 20
+    while len(sys._current_frames()) > n_threads + (where == "thread") and time.monotonic() < until_s:
+        time.sleep(0.01)
+    print(time.monotonic() < until_s)
+
+where, pool = sys.argv[1:]
+n_threads = len(sys._current_frames())
+client = Client(boot(Role.CLIENT), NoDiscovery(), "a test")
+client.start()
+asyncio.run_coroutine_threadsafe(asyncio.sleep(0), client._loop).result(20)
+if pool == "used":
+    look_up(int).result(20)
+if where == "hook":
+    atexit.register(go_on)
+else:
+    threading.Thread(target=lambda: threading.main_thread().join() or go_on()).start()
+"""
+
+
+@pytest.mark.parametrize("pool", ["used", "unused"])
+@pytest.mark.parametrize("where", ["thread", "hook"])
+def test_a_hanging_lookup_holds_up_no_call_while_the_interpreter_exits(where: str, pool: str) -> None:
+    command = [sys.executable, "-c", LOOKING_UP_AT_EXIT, where, pool]
+    printed = subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True, timeout=4 * PATIENCE_S)
+    assert printed.split() == ["True", "True", "ZeroDivisionError", "True"]
