@@ -38,7 +38,7 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.calls import is_result
-from concoord_ray.client.fast_path import FastPath, in_background
+from concoord_ray.client.fast_path import FastPath
 from concoord_ray.client.gathered_calls import GatherQuota, find_gather
 from concoord_ray.client.in_flight_limit import AdmissionQueue, RefLimit, Window
 from concoord_ray.client.pacing import Mark, Pacer
@@ -47,6 +47,7 @@ from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.client.sleep_and_wake import HOLD_CPU_S, PausingTimeout, Sleeper
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
+from concoord_ray.interpreter.background import in_background
 from concoord_ray.interpreter.thread_pool import LoopPool
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.client_messages import Reply

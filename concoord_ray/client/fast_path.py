@@ -8,7 +8,6 @@ path has one dedicated connection to the leader, and is not used with TLS, nor t
 
 from __future__ import annotations
 
-import _thread
 import contextlib
 import logging
 import math
@@ -27,7 +26,7 @@ from concoord_ray.client.pending_call import MAY_SAVE, PARKS, PendingCall
 from concoord_ray.client.sleep_and_wake import HOLD_CPU_S
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
-from concoord_ray.interpreter.thread_pool import is_exit_error
+from concoord_ray.interpreter.background import in_background
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.client_messages import Burst, Busy, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import REFUSED, Entry
@@ -242,18 +241,3 @@ class FastPath:
         self._open_at_s = 0.0  # It was infinite while this thread connected, to prevent concurrent attempts.
         if self._is_closed:  # The client was closed while this thread connected.
             self.close()
-
-
-def in_background(function: Callable[..., object], *arguments: object) -> None:
-    """Run a function on a new daemon thread, without waiting for that thread to start.
-
-    ``Thread.start`` would wait. That can deadlock: the garbage collector may run a finalizer on the new thread, and the
-    finalizer may make a call that needs the waiting thread.
-
-    Python 3.12 starts no threads during exit, so the function then does not run. Calls in flight do not need it.
-    """
-    try:
-        _thread.start_new_thread(function, arguments)
-    except RuntimeError as error:
-        if not is_exit_error(error):
-            raise

@@ -13,11 +13,10 @@ import time
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.client.fast_path import REPLY_TIMEOUT_S, FastConnection, in_background
+from concoord_ray.client.fast_path import REPLY_TIMEOUT_S, FastConnection
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.objects import Counter, Lock, Semaphore
@@ -106,14 +105,6 @@ def test_the_fast_path_takes_arguments_that_need_no_pieces(here: Members, monkey
     until(lambda: here.client.tracker._order.is_clear)
     here.client.call(calling(register, "append", bytes(100_000)))
     assert len(seen) == 1
-
-
-def test_background_work_is_dropped_only_if_the_interpreter_is_exiting() -> None:
-    with patch("concoord_ray.client.fast_path._thread") as thread:
-        thread.start_new_thread.side_effect = [RuntimeError("at interpreter shutdown"), RuntimeError("no more threads")]
-        in_background(print)
-        with pytest.raises(RuntimeError, match="no more threads"):
-            in_background(print)
 
 
 def test_a_brief_wait_needs_no_other_thread(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:

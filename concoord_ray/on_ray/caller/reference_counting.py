@@ -20,10 +20,10 @@ from weakref import WeakSet
 
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.client_thread import Client, Finalizer
-from concoord_ray.client.fast_path import in_background
 from concoord_ray.client.pending_call import RELEASES, PendingCall
 from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.errors import QuorumLost
+from concoord_ray.interpreter.background import in_background
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.interpreter.thread_pool import ThreadPool
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connections

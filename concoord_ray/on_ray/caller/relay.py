@@ -32,8 +32,8 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from concoord_ray.client.calls import Encoded
-from concoord_ray.client.fast_path import in_background
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.interpreter.background import in_background
 from concoord_ray.on_ray.caller.gateway_refs import Resolved, new_ref
 from concoord_ray.on_ray.ray_private.worker import before_client_closes, connection_id
 from concoord_ray.protocol.commands import Outcome

@@ -28,8 +28,8 @@ import ray
 
 from concoord_ray.client import calls
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client.fast_path import in_background
 from concoord_ray.errors import UnreadableValue
+from concoord_ray.interpreter.background import in_background
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.cluster.dispatchers import find_dispatchers, start_dispatcher
