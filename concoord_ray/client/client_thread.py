@@ -47,7 +47,7 @@ from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.client.sleep_and_wake import HOLD_CPU_S, PausingTimeout, Sleeper
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
-from concoord_ray.interpreter.background import in_background
+from concoord_ray.interpreter.background import in_background, mark_as_background
 from concoord_ray.interpreter.thread_pool import LoopPool
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.client_messages import Reply
@@ -154,7 +154,7 @@ class Client:
         #: Whether a thread is in ``_ask_ray``.
         self._is_asking = False
         self._loop = new_event_loop()
-        self._pool = LoopPool()
+        self._pool = LoopPool(mark_as_background)
         self._loop.set_default_executor(self._pool)
         self._coalescer = coalescer_of(self._loop)
         #: Other threads call the methods of this object through ``on_loop``.
@@ -596,6 +596,7 @@ class Client:
 
     def _run(self) -> None:
         """Run the loop on the client's thread until it is stopped. Then end every call, so that no caller hangs."""
+        mark_as_background()
         asyncio.set_event_loop(self._loop)
         in_background(self._run_callbacks)  # A thread for work that may block, or that runs user code.
         in_background(self._pool.serve_at_exit)  # Closing the loop ends this thread.

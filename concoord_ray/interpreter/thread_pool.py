@@ -55,8 +55,8 @@ class LoopPool(ThreadPool):
     Its owner starts a spare daemon thread in ``serve_at_exit`` beforehand, because Python 3.12 starts none at exit.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, initializer: Callable[[], None]) -> None:
+        super().__init__(initializer=initializer)
         #: The work for the spare thread; None ends that thread.
         self._work_at_exit: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 

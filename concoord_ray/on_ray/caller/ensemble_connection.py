@@ -54,6 +54,7 @@ from concoord_ray.errors import (
     UnknownName,
 )
 from concoord_ray.errors.advice import advise
+from concoord_ray.interpreter.background import is_background
 from concoord_ray.interpreter.exit_steps import ExitStep, at_exit
 from concoord_ray.on_ray.caller.burst_probe import BurstProbe
 from concoord_ray.on_ray.caller.job_logs import job_logs
@@ -68,6 +69,7 @@ from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.local_processes import is_client_server
 from concoord_ray.on_ray.ray_private.refs_without_tasks import TasklessRefs, taskless_refs
 from concoord_ray.on_ray.ray_private.running_task import TASKS
+from concoord_ray.on_ray.ray_private.shutdown import skip_auto_init
 from concoord_ray.on_ray.ray_private.worker import (
     actor_class,
     after_init,
@@ -275,7 +277,7 @@ class EnsembleConnection:
 
 
 class _ConnectionDiscovery(RayDiscovery):
-    """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
+    """Discovery that stops asking Ray after ``ray.shutdown``, when any request would fail."""
 
     def __init__(self, boot: Boot, connection_id: bytes, known: Directory) -> None:
         """The first lookup returns the ``known`` registries without asking Ray. Later lookups ask Ray."""
@@ -716,5 +718,6 @@ if is_client_server():
 at_exit[ExitStep.CLOSE_SESSIONS] = _detach_all
 pass_address_to_children()
 after_init(_publish_saved_in)
+skip_auto_init(is_background)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_attach_for_child, after_in_child=_reset_in_child)

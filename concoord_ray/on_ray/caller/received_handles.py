@@ -6,10 +6,11 @@ import threading
 
 import ray
 
+from concoord_ray.interpreter.background import mark_as_background
 from concoord_ray.on_ray.caller.ensemble_connection import connections, find_connection
 from concoord_ray.on_ray.caller.reference_counting import CountedReference
 from concoord_ray.on_ray.cluster.records import gcs
-from concoord_ray.on_ray.ray_private.worker import current_job
+from concoord_ray.on_ray.ray_private.worker import connection_id, current_job
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.lineage import are_related
 
@@ -72,6 +73,12 @@ def _register_at_once(counted_ref: CountedReference, name: str, ensemble: str) -
 
 def _attach_and_register(counted_ref: CountedReference, name: str, ensemble: str) -> None:
     """Connect to the ensemble, unless it was shut down, and register this process's reference to the object."""
-    connection = find_connection(name, ensemble)
+    mark_as_background()
+    try:
+        connection = find_connection(name, ensemble)
+    except Exception:
+        if connection_id():
+            raise
+        return  # This process has left Ray meanwhile, so it refers to nothing.
     if connection is not None and are_related(connection.plan.ensemble, ensemble):
         counted_ref.register(connection.client, at_once=True)

@@ -31,7 +31,7 @@ from concoord_ray.on_ray.ray_private import (
     running_task,
     worker,
 )
-from concoord_ray.on_ray.ray_private.shutdown import disconnecting_function
+from concoord_ray.on_ray.ray_private.shutdown import auto_init_function, disconnecting_function
 
 #: The newest release of Ray that the tests have passed with.
 NEWEST_TESTED = (2, 61)
@@ -206,6 +206,7 @@ _PROBES: dict[Callable[[], object], str] = {
         running_task.task_attempt() >= 0
     ): "a task that is retried in the same worker has the locks of its last attempt",
     disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
+    auto_init_function: "a ray.shutdown() during an outage may be followed by the start of a local Ray",
     lambda: worker.after_init(lambda: None): "after a second ray.init, a task may start a saved ensemble empty",
     _detects_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",

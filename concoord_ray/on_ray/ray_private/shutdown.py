@@ -1,4 +1,4 @@
-"""Assumptions about how a driver leaves Ray, so that ``exit_hook`` can save the ensembles' state beforehand."""
+"""Assumptions about how a driver leaves Ray, so that it can save the ensembles' state first, and starts no new Ray."""
 
 from __future__ import annotations
 
@@ -42,3 +42,32 @@ def disconnecting_function() -> tuple[Any, str]:
     if "disconnect" not in shutdown.__code__.co_names or "disconnect" not in shutdown.__globals__:
         raise AttributeError("ray.shutdown calls no function 'disconnect'")
     return sys.modules[shutdown.__module__], "disconnect"
+
+
+def skip_auto_init(is_skipped: Callable[[], bool]) -> None:
+    """Make Ray's functions raise when they find no connection while ``is_skipped``, instead of calling ``ray.init``.
+
+    A check before each request would not do: another thread may call ``ray.shutdown`` right after it.
+
+    If Ray's internals change: this does nothing, and such a request may start a new Ray.
+    """
+    try:
+        names, name = auto_init_function()
+    except signs_of_change():
+        return
+    auto_init = names[name]
+
+    def unless_skipped() -> None:
+        if not is_skipped():
+            auto_init()
+
+    names[name] = unless_skipped
+
+
+def auto_init_function() -> tuple[dict[str, Any], str]:
+    """Return the namespace and name of the function that Ray's functions call first. Raises if there is none."""
+    wrapper = find("ray._private.auto_init_hook", "wrap_auto_init")(int)
+    if "auto_init_ray" not in wrapper.__code__.co_names:
+        raise AttributeError("Ray's functions call no function 'auto_init_ray'")
+    inspect.signature(wrapper.__globals__["auto_init_ray"]).bind()
+    return wrapper.__globals__, "auto_init_ray"

@@ -170,6 +170,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
         "retried in the same",
         "list of jobs",
         "import shutdown",
+        "start of a local Ray",
         "is dropped",
         "another process",
         "keeps its CPU",
