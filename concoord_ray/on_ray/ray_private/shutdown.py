@@ -57,6 +57,7 @@ def skip_auto_init(is_skipped: Callable[[], bool]) -> None:
         return
     auto_init = names[name]
 
+    @functools.wraps(auto_init)  # Ray's functions are pickled by value, and must refer to this one by name.
     def unless_skipped() -> None:
         if not is_skipped():
             auto_init()

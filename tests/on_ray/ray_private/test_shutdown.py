@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
+import pickle
+
 import pytest
+import ray
 
 from tests.integration.drivers import Drivers
 
@@ -57,3 +61,12 @@ def test_no_background_thread_starts_a_new_ray(monkeypatch: pytest.MonkeyPatch) 
     with Drivers("") as drivers:
         answers = drivers.run(ASKING, connect=False)
     assert answers == ["RaySystemError", "RaySystemError", "LookupError", "RaySystemError"]
+
+
+@pytest.mark.parametrize("name", sorted(ray.AUTO_INIT_APIS))
+def test_rays_functions_can_still_be_pickled(name: str) -> None:
+    """As for a task whose module has ``from ray import get``."""
+    importlib.import_module("concoord_ray.on_ray.caller.ensemble_connection")
+    pickled = ray.cloudpickle.dumps(getattr(ray, name))
+    assert b"concoord" not in pickled
+    assert pickle.loads(pickled).__name__ == name
